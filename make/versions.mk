@@ -1,13 +1,13 @@
 # Tests on old and new versions of Python and the frameworks.
 
-.PHONY: test-newest soak-newest test-latest test-extras test-oldest
+.PHONY: test-newest soak-newest test-latest test-extras test-oldest test-lower-bounds
 .PHONY: test-estimator soak-estimator soak-keras-oldest soak-keras-stock
 
 # --- The newest Python and frameworks ---------------------------------------------------------------------------------
 
 test-newest: $(NEWEST)/.group-test
 	$(call run_tests,$(NEWEST)/bin/python,--tier ci --require-all tests/race tests/contract/test_signals_and_finalizers.py \
-	  -m "not ray and not frameworks and not reference")
+	  tests/pool -m "not ray and not frameworks and not reference")
 	$(PASSED)
 
 soak-newest: $(NEWEST)/.group-test $(NEWEST)/.group-build
@@ -30,10 +30,9 @@ test-extras: $(MAIN)/.package $(call if_from_conda,$(OLDEST_PYTHON))
 # --- The oldest PyTorch and Ray ---------------------------------------------------------------------------------------
 
 # Tests of features that this PyTorch lacks are skipped, and listed.
-# Without the variable, this Ray looks up the route to a public address when it creates an error outside a cluster.
 OLDEST_TESTS ?= tests/torch
 test-oldest: $(OLDEST)/.frameworks
-	$(call run_tests,$(OLDEST)/bin/python,--tier ci -rfEs $(OLDEST_TESTS),RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=0)
+	$(call run_tests,$(OLDEST)/bin/python,--tier ci -rfEs $(OLDEST_TESTS),$(CONFINED))
 	$(PASSED)
 
 # --- The oldest Keras, and a TensorFlow that cannot run our native kernels --------------------------------------------
@@ -63,6 +62,12 @@ LOWER_BOUND_TESTS := $(call test_files,api,string_ids) $(call test_files,cli,dem
                      $(call test_files,pool,program) $(call test_files,tables,checkpoints initializers optimizers) \
                      $(call test_files,targets/server,messages metrics) $(call test_files,targets/ray/direct,frames offers) \
                      tests/released/test_formats.py
+
+# test-estimator runs the same tests on Python 3.11.
+test-lower-bounds: $(OLDEST)/.lower-bounds
+	$(OLDEST)/bin/python -m pip check
+	$(call run_tests,$(OLDEST)/bin/python,--require-all $(LOWER_BOUND_TESTS) -m "not ray and not frameworks")
+	$(PASSED)
 
 ESTIMATOR_TESTS := $(addprefix tests/tensorflow/,estimator cluster/test_blocked_steps.py \
                      test_checkpoint.py test_eager.py test_graph.py test_model_attributes.py test_native_store.py test_tracing.py)

@@ -90,3 +90,12 @@ def test_a_gpu_without_pytorch_is_reported_at_once(monkeypatch):
     assert gq.ConditionalAccumulator("float32", device="cpu").apply_grad([1.0])
     with pytest.raises(gq.UnsupportedSystemError, match=r"PyTorch is not installed.*omit device="):
         gq.ConditionalAccumulator("float32", device="cuda")
+
+
+def test_import_error_names_the_pytorch_that_is_needed():
+    code = (
+        "import sys, types; sys.modules['torch'] = types.SimpleNamespace(__version__='2.10.0+cpu')\n"
+        "try: import gradquorum.torch\n"
+        "except ImportError as error: print(error)"
+    )
+    assert "needs PyTorch 2.11 or newer, but found 2.10.0+cpu" in output_of(code)

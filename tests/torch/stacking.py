@@ -20,9 +20,6 @@ class Separate(nn.ModuleList):
 
 
 def pool_bags(table, ids, offsets, weights):
-    if offsets is None and table.include_last_offset:  # PyTorch 2.6 would drop the last bag of a matrix.
-        offsets = torch.arange(len(ids) + 1, dtype=ids.dtype) * ids.shape[1]
-        return table(ids.flatten(), offsets, None if weights is None else weights.flatten())
     return table(ids, offsets, weights)
 
 

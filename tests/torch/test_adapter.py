@@ -310,7 +310,6 @@ def test_mismatched_gradient_is_rejected_and_no_grad_changes(bad, words):
     assert two.grad is before[1]
 
 
-@pytest.mark.skipif(not hasattr(torch.Tensor, "grad_dtype"), reason="this PyTorch has no grad_dtype")
 def test_assigned_gradient_must_match_the_parameters_grad_dtype():
     weight = torch.nn.Parameter(torch.zeros(10, 2, dtype=torch.bfloat16))
     weight.grad_dtype = torch.float32

@@ -9,11 +9,9 @@ of sparse tensors, and the methods that subclasses of `Module` and `Optimizer` o
 
 from __future__ import annotations
 
-import ctypes
 import inspect
 import operator
 import sys
-import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
@@ -21,8 +19,7 @@ from types import FunctionType
 from typing import IO, Any, NamedTuple, NoReturn, Protocol, TypeVar, cast
 
 import torch
-from torch import Tensor, UntypedStorage, nn
-from torch.multiprocessing.reductions import StorageWeakRef
+from torch import Tensor, nn
 
 T = TypeVar("T", bound=Tensor)
 Hook = Callable[..., object]
@@ -100,30 +97,12 @@ STATE_DICT_CODE = _function("nn.Module._save_to_state_dict", "sparsify").__code_
 """The code object that calls `detach` for `state_dict`. Our tensor subclasses use it to recognize that caller."""
 _use_count = _function("_C._storage_Use_Count", "sparsify, checkpoints and pools")
 _handle_of = _attribute("_cdata", "sparsify, checkpoints and pools")
-_READS_USE_COUNT = not hasattr(torch._C, "_storage_Use_Count") and torch.__version__.startswith("2.6.")  # noqa: SLF001
-"""PyTorch 2.6 without CUDA lacks `_storage_Use_Count`. We then read the count from the C++ storage object's memory."""
-SAVE_LEAKS = torch.__version__ < "2.10"
-"""Whether `torch.save` leaves the storages that it saved in a reference cycle."""
-_storage_at = _function("UntypedStorage._new_with_weak_ptr", "sparsify, keyed tables and pools")
-
-
-def weak_storage(storage: UntypedStorage) -> Callable[[], UntypedStorage | None]:
-    """Return a function that returns the storage for as long as it exists, and then None."""
-    if not SAVE_LEAKS:
-        return weakref.ref(storage)
-    # Collecting the cycle that `torch.save` leaves clears Python's weak references, although the storage lives on.
-    reference = StorageWeakRef(storage)
-    return lambda: _storage_at(reference.cdata)
 
 
 def num_users(tensor: Tensor) -> int:
     """Return how many tensors and arrays share a tensor's storage, including the tensor itself."""
     storage = tensor.untyped_storage()
-    if _READS_USE_COUNT:
-        # The count is the first field, right after the vtable pointer.
-        count = ctypes.c_uint32.from_address(_handle_of(storage) + ctypes.sizeof(ctypes.c_void_p)).value
-    else:
-        count = _use_count(_handle_of(storage))
+    count: int = _use_count(_handle_of(storage))
     return count - 1  # Do not count the local variable `storage`.
 
 
@@ -199,13 +178,6 @@ def exporters() -> list[tuple[object, str]]:
     return [(owner, name) for owner, name in places if hasattr(owner, name)]
 
 
-def disable_compiler(function: Hook, reason: str) -> Any:
-    """Call `torch.compiler.disable`, passing `reason` only if it is supported. PyTorch 2.6 lacks that argument."""
-    if "reason" in inspect.signature(torch.compiler.disable).parameters:
-        return torch.compiler.disable(function, reason=reason)
-    return torch.compiler.disable(function)
-
-
 # Autograd
 
 version_of: Callable[[Tensor], int] = _attribute("_version", "keyed tables, replicas and pools")
@@ -214,8 +186,6 @@ are_transforms_active: Callable[[], bool] = _function("_C._are_functorch_transfo
 """Returns whether the caller runs under a `torch.func` transform."""
 RUN_BACKWARD = "_engine_run_backward"
 """The function of `torch.autograd` behind `backward` and `grad`, which `enable` wraps."""
-revive: Callable[[Tensor], None] = _function("Tensor._fix_weakref", "enable")
-"""Makes a tensor from a weak reference safe to use. Older PyTorch needs this call if only C++ kept the tensor alive."""
 keeps_graph: Callable[[], bool] = _first("_C._autograd._get_current_graph_task_keep_graph") or (lambda: True)
 """Returns whether the running backward pass retains its graph. It is always True if PyTorch lacks the API."""
 backward_id: Callable[[], int] = _function("_C._current_graph_task_id", "sparsify and DistributedDataParallel")
@@ -360,9 +330,8 @@ def compiler_options(thing: object) -> tuple[object, bool, bool | None] | None:
     if type(thing).__name__ != "OptimizeContext" or type(thing).__module__ != _COMPILER_MODULE:
         return None
     backend = _callback_of(thing)
-    for link in "_torchdynamo_orig_backend", "_torchdynamo_orig_callable":  # Older releases use the second name.
-        while hasattr(backend, link):
-            backend = getattr(backend, link)
+    while hasattr(backend, "_torchdynamo_orig_backend"):
+        backend = backend._torchdynamo_orig_backend  # noqa: SLF001
     return backend, getattr(thing, "fullgraph", False), _is_dynamic(thing)
 
 

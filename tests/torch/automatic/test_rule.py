@@ -16,8 +16,6 @@ recorder = pytest.importorskip("tests.torch.automatic.recorder")
 pytestmark = pytest.mark.slow
 
 WITHOUT_THE_LONGEST = "^(?!onnx|random_lines_[1-9]|fully_shard)"
-NEED_NEWER_PYTORCH = {"default_meta", "full_graph_that_moves_a_module"}
-"""PyTorch 2.6 cannot run these programs, even without gradquorum."""
 
 
 @pytest.mark.timeout(600)
@@ -32,8 +30,6 @@ def test_enable_preserves_results_and_peak_memory_and_disable_restores_pytorch(p
 
     def records(name):
         plain, enabled = (torch.load(folder / f"{name}.pt") for folder in folders)
-        if plain["error"] and name in NEED_NEWER_PYTORCH and torch.__version__ < "2.7":
-            pytest.skip(f"this PyTorch cannot run {name}")
         assert plain["error"] is None, plain["error"]
         assert enabled["error"] is None, enabled["error"]
         assert set(enabled["warnings"]) <= set(plain["warnings"])

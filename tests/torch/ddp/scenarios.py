@@ -604,12 +604,9 @@ if "skip_all_reduce_unused_params" in inspect.signature(nn.parallel.DistributedD
     scenario(skipped_buckets_and_join, reason="skip_all_reduce_unused_params")
 
 
+@scenario(reason="init_sync=False", ways=["enabled"])
 def no_first_broadcast(run):
     run.start(init_sync=False).train()
-
-
-if "init_sync" in inspect.signature(nn.parallel.DistributedDataParallel).parameters:  # PyTorch 2.6 lacks it.
-    scenario(no_first_broadcast, reason="init_sync=False", ways=["enabled"])
 
 
 @scenario(is_sparse=False, ways=["enabled"])

@@ -212,7 +212,6 @@ def test_changed_parameter_shape_or_dtype_is_rejected_and_nothing_is_lost(sparse
     torch.testing.assert_close(weight.grad.to_dense(), torch.ones(5, 2))
 
 
-@pytest.mark.skipif(not hasattr(torch.Tensor, "grad_dtype"), reason="this PyTorch has no grad_dtype")
 @pytest.mark.parametrize("sparse", [False, True])
 def test_gradients_are_merged_in_the_parameters_grad_dtype(sparse):
     weight = torch.nn.Parameter(torch.zeros(5, 2, dtype=torch.bfloat16))
@@ -226,7 +225,6 @@ def test_gradients_are_merged_in_the_parameters_grad_dtype(sparse):
     assert torch.equal(weight.grad.to_dense(), one)
 
 
-@pytest.mark.skipif(not hasattr(torch.Tensor, "grad_dtype"), reason="this PyTorch has no grad_dtype")
 def test_gradient_of_another_dtype_is_rejected_when_grad_dtype_is_none():
     weight = torch.nn.Parameter(torch.zeros(5, 2))
     weight.grad_dtype = None

@@ -31,8 +31,6 @@ def assert_like_torch(params, kind, options, *args, factors=None):
     """Compare the output and all gradients of one call with those of PyTorch's module."""
     ours = getattr(gqt, kind)(params, "table", **options)
     theirs = getattr(nn, kind).from_pretrained(tensor(TABLE), freeze=False, **options)
-    if args[0].ndim == 2:  # The option is documented as ignored for 2-D ids, but PyTorch 2.6 drops the last bag.
-        theirs.include_last_offset = False
     results = []
     for module in ours, theirs:
         own = () if factors is None else (copy.deepcopy(factors),)

@@ -15,8 +15,6 @@ nn, tensor = torch.nn, torch.tensor
 pytestmark = pytest.mark.filterwarnings("ignore:Sparse invariant checks")
 
 IDS = tensor([[7, 3, 7], [3, 1, 7]])
-DROPS_THE_LAST_BAG = len(nn.functional.embedding_bag(IDS, torch.ones(10, 1), include_last_offset=True)) < len(IDS)
-"""PyTorch 2.6 drops the last bag of 2-D ids with `include_last_offset`, although it should ignore that option."""
 
 
 def twins(kind=nn.EmbeddingBag, **options):
@@ -69,8 +67,6 @@ def test_random_bags_give_pytorchs_outputs_and_gradients(mode, padding_idx, incl
     keyed, rng = keyed_like(plain), np.random.default_rng(0)
     for _ in range(25):
         ids, offsets, weights = random_call(rng, mode, dtype, include_last_offset)
-        if DROPS_THE_LAST_BAG:
-            plain.include_last_offset = fused.include_last_offset = include_last_offset and offsets is not None
         outputs = [one(ids, offsets, per_sample_weights=weights) for one in (plain, fused, keyed)]
         assert torch.equal(outputs[1], outputs[0])
         torch.testing.assert_close(outputs[2], outputs[0])

@@ -249,20 +249,16 @@ def test_parameter_in_misaligned_memory_is_updated(name, num_rows):
 
 @pytest.mark.skipif(gq.engine_name != "native", reason="needs the native engine")
 @pytest.mark.parametrize("options", [{}, {"weight_decay": 0.1, "maximize": True}])
-def test_pytorch_without_the_dlpack_api_gets_the_same_single_call(name, options, monkeypatch):
-    results = []
-    for has_api in adam_steps._HAS_DLPACK_API, False:
-        monkeypatch.setattr(adam_steps, "_HAS_DLPACK_API", has_api)
-        unsupported = [torch.nn.Parameter(torch.ones(3, dtype=torch.bfloat16)), torch.nn.Parameter(torch.ones(3, 2).T)]
-        on_meta = torch.nn.Parameter(torch.ones(3, device="meta"))
-        optimizer = getattr(optim, name)([*make_parameters(), *unsupported, on_meta], **options)
-        for parameter in optimizer.param_groups[0]["params"]:
-            parameter.grad = torch.randn_like(parameter)
-        optimizer.step()  # This creates the states.
-        with mock.patch.object(adam_steps.AdamStepper, "_step_parameter", side_effect=AssertionError):
-            optimizer.step()
-        results.append((optimizer.param_groups[0]["params"], list(optimizer.state.values())))
-    torch.testing.assert_close(*results, rtol=0, atol=0)
+def test_tensors_that_the_engine_cannot_read_leave_the_others_in_one_call(name, options):
+    unsupported = [torch.nn.Parameter(torch.ones(3, dtype=torch.bfloat16)), torch.nn.Parameter(torch.ones(3, 2).T)]
+    on_meta = torch.nn.Parameter(torch.ones(3, device="meta"))
+    optimizer = getattr(optim, name)([*make_parameters(), *unsupported, on_meta], **options)
+    for parameter in optimizer.param_groups[0]["params"]:
+        parameter.grad = torch.randn_like(parameter)
+    optimizer.step()  # This creates the states.
+    with mock.patch.object(adam_steps.AdamStepper, "_step_parameter", side_effect=AssertionError):
+        optimizer.step()
+    assert [int(state["step"]) for state in optimizer.state.values()] == [2] * len(optimizer.state)
 
 
 @pytest.mark.parametrize("pre_dispatch", [False, True])

@@ -13,10 +13,7 @@ gqt = pytest.importorskip("gradquorum.torch")
 nn = torch.nn
 pytestmark = pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")
 
-needs_batches = pytest.mark.skipif(
-    gq.engine_name != "native" or not hasattr(torch.Tensor, "__dlpack_c_exchange_api__"),
-    reason="needs the native engine, and DLPack's C exchange API",
-)
+needs_batches = pytest.mark.skipif(gq.engine_name != "native", reason="needs the native engine")
 
 
 def train(model, optimizer, num_steps):
@@ -120,7 +117,6 @@ def test_bags_with_about_one_id_each_match_pytorch(offsets, has_last, sparse):
     keyed = gqt.KeyedEmbeddingBag.from_pretrained(range(10), plain.weight.detach(), include_last_offset=has_last)
     ids = torch.tensor([7, 2, 7])
     arguments = [ids[:, None]] if offsets is None else [ids, torch.tensor(offsets + [3] * has_last)]
-    plain.include_last_offset &= offsets is not None  # PyTorch 2.6 would drop the last bag of a matrix.
     for table in plain, ours:
         table(*arguments).sin().sum().backward()
     torch.testing.assert_close([ours(*arguments), keyed(*arguments)], [plain(*arguments)] * 2)

@@ -99,8 +99,6 @@ for num_workers in 1, 0:
             before = num_graphs()
             for loss_of in compiled:
                 check(loss_of)
-            if torch.__version__ < "2.7":  # It recompiles `decorated`, because `not_compiled` arrives as a new object.
-                before += 1
             assert num_graphs() == before > 0, "a second epoch has compiled again"
         SCALE += 1
         check(compiled[0])

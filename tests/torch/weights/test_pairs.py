@@ -23,13 +23,8 @@ WITH_MOST_STATE = [pairs.Setup("sparsified", "Adam", "float32"), pairs.Setup("ke
 @pytest.fixture(autouse=True)
 def no_garbage_collector():
     """A collection would hide that a cycle holds a table's memory, which prevents deferred updates."""
-    thresholds = gc.get_threshold()
-    if _compat.SAVE_LEAKS:  # PyTorch makes such a cycle itself, and we collect it only if the collector is enabled.
-        gc.set_threshold(0)
-    else:
-        gc.disable()
+    gc.disable()
     yield
-    gc.set_threshold(*thresholds)
     gc.enable()
 
 

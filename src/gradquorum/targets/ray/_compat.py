@@ -173,9 +173,12 @@ def own_token() -> Iterator[None]:
 
 def _reload_authentication() -> None:
     """Make Ray read its authentication mode and token again."""
-    with contextlib.suppress(ImportError, AttributeError):  # Older releases of Ray have no tokens.
-        pkgutil.resolve_name("ray._raylet:AuthenticationTokenLoader").instance().reset_cache()
-        pkgutil.resolve_name("ray._raylet:Config").initialize("")
+    consequence = "a later cluster may reject this process's token"
+    loader = _optional("ray._raylet:AuthenticationTokenLoader", consequence)
+    config = _optional("ray._raylet:Config", consequence)
+    if loader is not None and config is not None:
+        loader.instance().reset_cache()
+        config.initialize("")
 
 
 def started_address() -> str | None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 
+import torch
 from torch import Tensor
 from torch.nn import Parameter
 
@@ -41,7 +42,7 @@ def patch_bypasses() -> None:
             patches.wrap(owner, name, _export)
         for owner, name in _compat.compilers():
             patches.precede(owner, name, unwatch_kept_tensors)
-        patches.intercept(TO_DLPACK, _compat.disable_compiler(_export, "to_dlpack reads the memory of a tensor"))
+        patches.intercept(TO_DLPACK, torch.compiler.disable(_export, reason="to_dlpack reads the memory of a tensor"))
         patches.rebind(SWAP_TENSORS)  # See `swap_untracked`.
         patches.wrap(Parameter, "__new__", _make_parameter)
         patches.callback(_compat.watch_data_assignments(_before_assignment))
@@ -68,7 +69,7 @@ def _exclude_from_compiler() -> None:
         (Watched, "__torch_dispatch__"),
         (TableGradient, "__torch_dispatch__"),
     ):
-        setattr(kind, name, classmethod(_compat.disable_compiler(getattr(kind, name).__func__, reason)))
+        setattr(kind, name, classmethod(torch.compiler.disable(getattr(kind, name).__func__, reason=reason)))
 
 
 def _export(original: Function, /, *args: object, **kwargs: object) -> object:

@@ -200,6 +200,5 @@ def _predecessors_of(inputs: tuple[object, ...]) -> list[tuple[int, Tensor]]:
     found = []
     if inputs:
         for (successor, _), old in list(_predecessors.items()):
-            _compat.revive(old)
             found += [(place, old) for place, one in enumerate(inputs) if id(one) == successor]
     return found

@@ -61,10 +61,7 @@ def unpack(memory: NDArray[np.uint8], table_bytes: int) -> dict[str, NDArray[Any
     """
     if table_bytes > len(memory):
         raise ValueError("the table does not fit into its memory")
-    try:
-        table = _from_table.decode(memory[:table_bytes].tobytes())
-    except msgspec.MsgspecError as error:  # This is a subclass of ValueError only since msgspec 0.21.
-        raise ValueError(f"invalid state table: {error}") from error
+    table = _from_table.decode(memory[:table_bytes].tobytes())
     state: dict[str, NDArray[Any]] = {}
     end = table_bytes
     for entry in table:
