@@ -10,7 +10,7 @@ import sys
 
 from gradquorum.core import gpu
 
-BENCHMARKS = ["rounds"]
+BENCHMARKS = ["rounds", "tables"]
 
 
 def main():

@@ -46,4 +46,5 @@ def test_the_doctor_finds_a_wrong_result(monkeypatch):
 
 
 def test_the_benchmarks_run():
-    assert "| 2 x 50 x 3 | zipf |" in run_python("-m", "benchmarks.gpu", "--tiny").stdout
+    output = run_python("-m", "benchmarks.gpu", "--tiny").stdout
+    assert "| 2 x 50 x 3 | zipf |" in output and "32 ids | SparseAdam |" in output

@@ -84,6 +84,22 @@ def test_model_without_a_large_table_waits_for_the_gpu_only_in_its_first_step(de
     assert waits.count == 0
 
 
+def test_small_layers_make_no_step_wait_for_the_gpu(device):
+    layer = nn.Linear(16, 16, device=device)
+    layer(torch.ones(16, device=device)).sum().backward()
+    with gqt.enable(quiet=True), host_waits() as waits:
+        torch.optim.SGD(layer.parameters()).step()
+    assert waits.count == 0
+
+
+def test_sparsified_table_that_moves_to_a_gpu_needs_no_triton(device, monkeypatch):
+    model = gqt.sparsify(new_model(device))
+    monkeypatch.delenv("GRADQUORUM_GPU")
+    monkeypatch.setattr(choice, "_gpu_kernels", None)
+    train(model, adamw(gqt.optim, model), range(3))
+    torch.testing.assert_close(values(model), values(deferring(device, "plain")[0]))
+
+
 def test_tables_of_a_program_that_compiles_stay_with_pytorch(device):
     torch.compile(lambda x: x + 1, backend="eager")(torch.ones(1))
     assert_left_to_pytorch(device, "enable", "torch.compile")
@@ -201,13 +217,14 @@ def test_captured_step_trains(device, way):
 
 @pytest.mark.cuda
 def test_read_on_a_busy_stream_does_not_delay_the_flush_for_other_streams(device):
-    weight, expected = deferring(device)[0][0].weight, values(deferring(device, "plain")[0])[0]
+    (model, _optimizer), expected = deferring(device), values(deferring(device, "plain")[0])[0]
+    assert is_deferring(model)
     streams, copies = [torch.cuda.Stream(), torch.cuda.Stream()], []
     torch.cuda.synchronize()
     for stream, cycles in zip(streams, (200_000_000, 1), strict=True):
         with torch.cuda.stream(stream):
             torch.cuda._sleep(cycles)
-            copies.append(weight.detach().clone())
+            copies.append(model[0].weight.detach().clone())
     torch.cuda.synchronize()
     torch.testing.assert_close([one.cpu() for one in copies], [expected] * 2)
 

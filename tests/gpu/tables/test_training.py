@@ -272,6 +272,24 @@ def test_forked_loader_leaves_the_updates_deferred(device):
     torch.testing.assert_close(values(model), trained(device, "plain"))
 
 
+def test_sparse_gradients_of_two_tables_share_no_memory(device):
+    bags = gqt.sparsify(nn.ModuleList(nn.EmbeddingBag(ROWS, DIM, mode="sum", sparse=True) for _ in range(2)).to(device))
+    ids = torch.tensor([[7], [1]], device=device)
+    (bags[0](ids) + bags[1](ids)).backward(torch.ones(2, DIM, device=device))
+    bags[0].weight.grad._values().zero_()
+    assert bags[1].weight.grad._values().eq(1).all()
+
+
+def test_deferring_may_begin_in_inference_mode(device):
+    model = gqt.sparsify(new_model(device))
+    train(model, optimizer := gqt.optim.AdamW(model.parameters(), **ADAM), range(1))
+    optimizer.zero_grad()
+    loss_of(model, batch(1, model)).backward()
+    torch.inference_mode()(optimizer.step)()
+    train(model, optimizer, range(2, 5))
+    torch.testing.assert_close(values(model), trained(device, "plain"))
+
+
 def test_two_runs_have_the_same_bits(device):
     def run():
         model = gqt.sparsify(new_model(device, rows=4 * ROWS))

@@ -374,22 +374,42 @@ def test_autograd_rejects_the_same_in_place_writes_as_in_pytorch():
 
 @pytest.mark.parametrize("name", ["SGD", "Adagrad", "AdamW"])
 def test_fused_optimizer_under_a_grad_scaler_updates_only_the_touched_rows(name):
-    """The layer in bfloat16 falls back to PyTorch, which must not unscale its gradient again."""
+    """The strided parameter falls back to PyTorch, which must not unscale its gradient again."""
     results = []
     for is_ours in False, True:
         torch.manual_seed(0)
-        table, layer = nn.Embedding(100, 4), nn.Linear(4, 1, dtype=torch.bfloat16)
-        parameters = [*(sparsify(table) if is_ours else table).parameters(), *layer.parameters()]
+        table, strided = nn.Embedding(100, 4), nn.Parameter(torch.ones(3, 2).T)
+        parameters = [*(sparsify(table) if is_ours else table).parameters(), strided]
         optimizer = getattr(gqt.optim if is_ours else torch.optim, name)(parameters, lr=0.1, fused=True)
         scaler = torch.amp.GradScaler("cpu")
         gqt.explain(clear=True)
         for factor in 1.0, math.inf, 2.0, 1.0:
             optimizer.zero_grad()
-            scaler.scale((table(torch.tensor([7, 1])).sum() + layer.bias.float().sum()) * factor).backward()
+            scaler.scale((table(torch.tensor([7, 1])).sum() + strided.sum()) * factor).backward()
             scaler.step(optimizer)
             scaler.update()
         results.append([table.weight.grad.norm(), *parameters])
     assert gqt.explain().tables[0].num_quick_steps >= 2
+    torch.testing.assert_close(*results)
+
+
+def test_fused_adam_unscales_shared_sparse_gradients_once_and_half_precision_without_underflow():
+    results = []
+    for is_ours in False, True:
+        torch.manual_seed(0)
+        tables = nn.ModuleList(nn.Embedding(9, 4, sparse=is_ours) for _ in range(2))
+        half = nn.Parameter(torch.zeros(4, dtype=torch.float16))
+        optimizer = (gqt.optim if is_ours else torch.optim).Adam([*tables.parameters(), half], eps=1e-6, fused=True)
+        scaler, ids = torch.amp.GradScaler("cpu"), torch.tensor([7, 1])
+        scaler.scale((tables[0](ids) + tables[1](ids)).square().sum() + 1e-8 * half.float().sum()).backward()
+        for table in tables if is_ours else ():  # As on autograd's path for a gradient that it need not copy.
+            grad = tables[0].weight.grad
+            table.weight.grad = torch.sparse_coo_tensor(
+                grad._indices(), grad._values(), grad.shape, check_invariants=False
+            )
+        scaler.step(optimizer)
+        results.append([half.float() * 1e4, *(optimizer.state[one]["exp_avg"] for one in tables.parameters())])
+    assert results[0][0].count_nonzero() == 4
     torch.testing.assert_close(*results)
 
 

@@ -15,8 +15,10 @@ from torch.optim import Optimizer
 
 from gradquorum.core.system.heap import live_instances
 from gradquorum.torch import _compat
+from gradquorum.torch.kernels.choice import is_small_on_gpu
 from gradquorum.torch.modules import EMBEDDINGS
 from gradquorum.torch.nn.sparsify import is_small
+from gradquorum.torch.steps.arrays import is_layer_on_gpu
 
 _TALL = 8
 """A matrix with at least this ratio of rows to columns is shaped like a table."""
@@ -59,7 +61,9 @@ class TableFinder:
         names: dict[int, str | None] = {}
         shares: dict[int, float] = {}
         for weight in matrices:
-            if (share := _touched_share(weight)) is not None:
+            if is_small_on_gpu(weight) and not _is_tall(weight) and is_layer_on_gpu(weight):
+                names[id(weight)] = None  # Only the report could gain, and a look at the gradient waits for the GPU.
+            elif (share := _touched_share(weight)) is not None:
                 names[id(weight)] = None
                 if _may_be_table(weight, share):
                     shares[id(weight)] = share

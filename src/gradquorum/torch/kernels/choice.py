@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import logging
-import os
 
 import torch
 import torch.distributed as dist
@@ -21,12 +20,20 @@ SMALL_GPU_TABLE = 1 << 27
 """On a GPU, a smaller table is left to PyTorch. Fused Adam moves 32 bytes per element, so at 4 TB/s a pass over this
 many elements takes a millisecond, which is more than our step costs the host."""
 
+GPU_SPEED = 256
+"""About how many times faster a pass over a table is on a GPU than on the CPU."""
+
 _uses_graphs = False
 
 
 def is_on_gpu(tensor: Tensor) -> bool:
     """Return whether a tensor is on a GPU."""
     return tensor.is_cuda or (gpu.is_simulated and tensor.is_cpu)
+
+
+def is_gpu_in_use() -> bool:
+    """Return whether any tensor may be on a GPU. If not, a step need not ask each parameter."""
+    return torch.cuda.is_initialized() or gpu.is_simulated
 
 
 def is_small_on_gpu(weight: Tensor, min_numel: int | None = None) -> bool:
@@ -37,7 +44,8 @@ def is_small_on_gpu(weight: Tensor, min_numel: int | None = None) -> bool:
 def is_large_matrix(tensor: Tensor, min_cpu_numel: int) -> bool:
     """Return whether a tensor is a matrix on the CPU or on a GPU, and large enough to gain there."""
     if is_on_gpu(tensor):
-        return tensor.ndim == 2 and tensor.numel() >= SMALL_GPU_TABLE
+        is_large = tensor.ndim == 2 and tensor.numel() >= SMALL_GPU_TABLE
+        return is_large and tensor.dtype in SUPPORTED_DTYPES and gpu.is_opted_in()
     return tensor.is_cpu and tensor.ndim == 2 and tensor.numel() >= min_cpu_numel
 
 
@@ -57,7 +65,7 @@ def why_no_gpu_kernels(tensor: Tensor) -> str | None:
     """Return why PyTorch must compute with a tensor on a GPU, or None. The first call for a device runs a check."""
     if tensor.dtype not in SUPPORTED_DTYPES:
         return f"it is {tensor.dtype}, and only float32 and float64 tables are sped up"
-    if os.environ.get("GRADQUORUM_GPU") != "1":
+    if not gpu.is_opted_in():
         return "our kernels for tables are untried on a real GPU\nTo use them, set GRADQUORUM_GPU=1."
     # A replay would bypass a table's watchers, and repeat the coefficients of the captured step.
     if _uses_graphs or (tensor.is_cuda and torch.cuda.is_current_stream_capturing()):

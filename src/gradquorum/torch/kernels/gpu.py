@@ -31,7 +31,6 @@ class GpuKernels(AbstractKernels):
     """They run on the current stream, and take only matrices. The host waits once in a merge, and in a flush."""
 
     is_gpu = True
-    speed = 256
 
     def gather_rows(self, table: Tensor, ids: Tensor) -> Tensor:
         return torch.embedding(table, ids)
@@ -75,6 +74,7 @@ class GpuDeferredTable(AbstractDeferredTable):
 
     kernels = GPU_KERNELS
 
+    @torch.inference_mode(False)  # Later steps write to the backlog.
     def __init__(self, tensors: AdamTensors) -> None:
         weight = tensors.weight
         self.address = weight.data_ptr()

@@ -78,11 +78,9 @@ class AbstractKernels(ABC):
 
     Attributes:
         is_gpu: whether the kernels run on a GPU.
-        speed: about how many times faster than on the CPU a pass over a table is.
     """
 
     is_gpu = False
-    speed = 1
 
     @abstractmethod
     def gather_rows(self, table: Tensor, ids: Tensor) -> Tensor:

@@ -40,7 +40,7 @@ def is_supported(parameter: Tensor, state: Iterable[Tensor]) -> bool:
 
 def is_layer_on_gpu(parameter: Tensor) -> bool:
     """Return whether a parameter is on a GPU, and is no table for us. PyTorch updates many of those in one kernel."""
-    if type(parameter) not in _PLAIN or not is_on_gpu(parameter):
+    if type(parameter) in (SparsifiedWeight, KeyedWeight) or not is_on_gpu(parameter):
         return False
     grad = parameter.grad
     return grad is None or not grad.is_sparse

@@ -5,10 +5,13 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterable, Iterator
 
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.gradients import has_rows
+from gradquorum.torch.weights.keyed import KeyedWeight
+from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 
 def is_scaled(optimizer: Optimizer) -> bool:
@@ -16,14 +19,24 @@ def is_scaled(optimizer: Optimizer) -> bool:
     return getattr(optimizer, "found_inf", None) is not None
 
 
+def needs_pytorchs_unscaling(parameter: Tensor) -> bool:
+    """Return whether our kernels cannot update a parameter anyway. Half precision would underflow in `unscale`."""
+    if type(parameter) is KeyedWeight:
+        return False
+    return type(parameter) not in (Tensor, nn.Parameter, SparsifiedWeight) or parameter.dtype not in SUPPORTED_DTYPES
+
+
 def unscale(optimizer: Optimizer, parameters: Iterable[Tensor]) -> bool:
-    """Unscale these gradients in place, and return True. After an overflow, change nothing and return False."""
+    """Unscale these gradients, and return True. After an overflow, change nothing and return False."""
     if vars(optimizer)["found_inf"]:
         return False
     scale = getattr(optimizer, "grad_scale", None)  # It is None if the program has called `unscale_`.
     if scale is not None:
-        for grad in {id(one): one.grad for one in parameters}.values():
-            if grad is not None:
+        for parameter in {id(one): one for one in parameters}.values():
+            grad = parameter.grad
+            if type(grad) is Tensor and grad.is_sparse:  # The gradients of two tables may share their values.
+                parameter.grad = grad / scale.to(grad.device)
+            elif grad is not None:
                 (grad.rows if has_rows(grad) else grad).div_(scale.to(grad.device))
     return True
 

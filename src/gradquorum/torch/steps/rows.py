@@ -45,10 +45,11 @@ class AbstractRowStepper(AbstractStepper):
         if batch is None or group.get("maximize") or self.why_unsupported(group):
             return super()._prepare_group(group)
         skips_zero_rows = self._skips_zero_rows(group)
+        takes_sparse = not self._needs_dense(group)
         batched, others = [], []
         with _compat.unguarded_if_possible():  # Disabling `__torch_function__` makes attribute reads faster.
             for parameter in group["params"]:
-                if not self._needs_dense(group, parameter) and self._try_add(batch, parameter, skips_zero_rows):
+                if self._try_add(batch, parameter, skips_zero_rows, takes_sparse):
                     batched.append(parameter)
                 else:
                     others.append(parameter)
@@ -57,11 +58,9 @@ class AbstractRowStepper(AbstractStepper):
             actions.append(partial(self._step_batch, group, batched, batch))
         return actions, rest
 
-    def _try_add(self, batch: UpdateBatch, parameter: Tensor, skips_zero_rows: bool) -> bool:
+    def _try_add(self, batch: UpdateBatch, parameter: Tensor, skips_zero_rows: bool, takes_sparse: bool) -> bool:
         """Add an ordinary parameter whose state exists. `_prepare_parameter` handles all others, and all errors."""
         if type(parameter) not in (nn.Parameter, SparsifiedWeight) or (grad := parameter.grad) is None:
-            return False
-        if is_on_gpu(parameter):
             return False
         columns = []
         for name in self.rule.state_names:
@@ -71,7 +70,7 @@ class AbstractRowStepper(AbstractStepper):
             columns.append(column)
         if type(grad) is Tensor and grad.layout is torch.strided:
             ids, values = None, grad
-        elif type(grad) is Tensor and grad.is_sparse:
+        elif type(grad) is Tensor and grad.is_sparse and takes_sparse:
             ids, values = grad._indices(), grad._values()
         elif skips_zero_rows and has_rows(grad):
             ids, values = grad.stored
@@ -79,7 +78,9 @@ class AbstractRowStepper(AbstractStepper):
             return False
         if grad.shape != parameter.shape or any(map(Tensor.is_neg, (parameter, values, *columns))):
             return False
-        if not batch.add(parameter, columns, ids, values.contiguous()):
+        # The layers on a GPU never get here, so only a table needs the check.
+        is_table = ids is not None or type(parameter) is SparsifiedWeight
+        if (is_table and is_on_gpu(parameter)) or not batch.add(parameter, columns, ids, values.contiguous()):
             return False
         if type(parameter) is SparsifiedWeight:
             parameter.deferred.flush()

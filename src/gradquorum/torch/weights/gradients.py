@@ -143,7 +143,7 @@ class KeyedGradient(RowGradient):
         self.content = data.content
 
     def _nnz(self) -> int:
-        return len(self.ids)
+        return len(self.rows)
 
     def _allows(self, call: Call, operands: Sequence[Self], of_other_rows: Tensor | None) -> bool:
         return call.kind not in ("all", "max", "min") or call.reduces_everything

@@ -333,6 +333,8 @@ class _Rows(torch.autograd.Function):
         if lookup.is_sparse:
             if not merges:  # The ids belong to the graph, and the user may modify the gradient.
                 ids = ids.clone()
+            if is_plain and not merges and not lookup.is_merged:  # Another table may get the same incoming gradient.
+                rows = rows.clone()
             return as_sparse(ids, rows, shape, is_coalesced=merges or (is_plain and lookup.is_merged)), None
         if is_plain:
             return TableGradient.of(ids, rows, shape), None

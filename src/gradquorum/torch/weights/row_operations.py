@@ -193,6 +193,8 @@ def add_rows(first: Rows | None, second: Rows | None, num_rows: int, alpha: floa
     """Return ``first + alpha * second`` in new memory. `num_rows` is that of their table."""
     if second is not None and alpha != 1:
         second = Rows(second.ids, second.values * alpha)
+    if first is not None and second is not None and not first.ids.numel():  # It was zeroed, so skip the sort.
+        first = None
     if first is None or second is None:
         only = first or second
         return only and Rows(only.ids, only.values.clone())

@@ -109,8 +109,8 @@ class Watched(Tensor):
 
     def find_kernels(self) -> AbstractKernels | None:
         """Return the kernels for this tensor, or None unless it is a matrix that they support."""
-        memory = self.memory()
-        return kernels_for(memory) if memory.ndim == 2 and memory.numel() and memory.is_contiguous() else None
+        with _compat.unguarded():
+            return kernels_for(self) if self.ndim == 2 and self.numel() and self.is_contiguous() else None
 
     def read_rows(self, ids: Tensor) -> Tensor:
         """Return up-to-date copies of the given rows, `[*ids.shape, dim]`."""
