@@ -289,11 +289,11 @@ class AccumulatorCore:
             blocks.append(reducer.block(*values, weight=weight, zero_copy=zero_copy, check_finite=self._check_finite))
         if self._resolve is not None:
             self._resolve(blocks)
-        num_bytes, finite, is_zero_copy = 0, True, False
-        for i, block in enumerate(blocks):
+        num_bytes, finite = 0, True
+        for block in blocks:
             num_bytes += block.num_bytes
             finite = finite and block.finite
-            is_zero_copy = is_zero_copy or (block.is_zero_copy and gradients[i].borrowed)
+        is_zero_copy = options.zero_copy and _borrows(blocks, gradients)
         row_shapes = tuple([gradient.row_shape for gradient in gradients])
         origin = options.worker, options.sequence, options.position
         contribution = Contribution(
@@ -422,6 +422,11 @@ class AccumulatorCore:
         return Merged(
             members, detached.num_gradients, detached.step, workers, tuple(left_out), tally.weight, metrics, positions
         )
+
+
+def _borrows(blocks: Sequence[Block], gradients: CheckedGradient) -> bool:
+    """Return whether a block refers to the caller's memory, and not merely to validation's copy."""
+    return any(block.is_zero_copy and gradient.borrowed for block, gradient in zip(blocks, gradients, strict=True))
 
 
 def _worker_order(contribution: Contribution) -> tuple[tuple[bool, int, str], bool, int]:

@@ -186,14 +186,13 @@ def _check_fully(
         raise InvalidArgumentError(
             f"{where}Input indices should be vector but received shape: {_brackets(ids.shape)}{hint}"
         )
-    values_shape, num_ids = tuple(array.shape), ids.shape[0]
-    if not values_shape:  # check 4
+    if array.ndim == 0:  # check 4
         raise InvalidArgumentError(f"{where}Values cannot be 0-dimensional.")
-    if values_shape[0] != num_ids:  # check 5
+    if array.shape[0] != len(ids):  # check 5
         raise InvalidArgumentError(
-            f"{where}Expected {num_ids} non-empty input values, got {values_shape[0]}; pass one row per id"
+            f"{where}Expected {len(ids)} non-empty input values, got {array.shape[0]}; pass one row per id"
         )
-    if values_shape == (0,):
+    if array.shape == (0,):
         return empty_sparse(spec), step
     dims = None
     if shape is not None:
@@ -205,12 +204,12 @@ def _check_fully(
         ids = _unchecked(spec, where, ids, num_rows)
     elif not spec.keyed:  # A keyed member is a hash table, in which any id is valid.
         _check_range(where, ids, num_rows)  # checks 8, 9
-    row_shape = values_shape[1:]
-    if not 0 < math.prod(values_shape) <= _SURELY_FITS:
-        _check_size(where, spec, values_shape)
+    row_shape = tuple(array.shape[1:])
+    if not 0 < array.nbytes <= _SURELY_FITS:
+        _check_size(where, spec, array.shape)
     late = None
     if spec.shape and spec.shape[1:] != row_shape:
-        late = _declared_error(where, spec.shape, values_shape)  # check 10
+        late = _declared_error(where, spec.shape, array.shape)  # check 10
     if late is None and dims:
         late = _trailing_error(where, dims, row_shape)  # check 11
     if late is None and type(array) is np.ndarray:
