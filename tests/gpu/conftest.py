@@ -18,6 +18,11 @@ if not HAS_GPU:
     gpu.is_simulated = True
 
 
+def pytest_configure(config):
+    # PyTorch warns of this in any new thread whose first call to CUDA is a matrix product.
+    config.addinivalue_line("filterwarnings", "ignore:Attempting to run cuBLAS, but there was no current CUDA context")
+
+
 def pytest_collection_modifyitems(config, items):
     """Deselect what cannot run here, because CI counts a skipped test as failed."""
     marker = "interpreted" if HAS_GPU else "cuda"

@@ -1,6 +1,7 @@
 """What is special about an accumulator on a GPU. `contract` has what it shares with one on the host."""
 
 import asyncio
+import gc
 import pickle
 import sys
 
@@ -10,7 +11,7 @@ import torch
 
 import gradquorum as gq
 from gradquorum.core import gpu
-from gradquorum.core.gpu import launch, reducers, self_check
+from gradquorum.core.gpu import launch, reducers, self_check, streams
 from gradquorum.core.gpu.sketches import Sketch
 from tests.gpu.support import assert_same_bits, assert_same_gradient, host_waits, on_host, zipf_ids
 from tests.support import cut_off, round_of
@@ -152,6 +153,12 @@ def test_an_apply_waits_once_whatever_the_form(device, ids, rows, form, shape):
     assert_one_gradient(acc.take_grad(1))
 
 
+def test_the_usual_forms_skip_the_full_validation(acc, ids, rows, monkeypatch):
+    monkeypatch.setattr(reducers.SparseReducer, "block", None)
+    assert acc.apply_grad(ids, rows) and acc.worker(0).apply_grad(ids.int(), rows, copy=False)
+    assert acc.apply_indexed_slices_grad(forms_of(ids, rows)["coo"])
+
+
 def test_input_from_the_host_is_accepted(acc, ids, rows):
     frozen = np.broadcast_to(np.arange(9, dtype=np.float32).reshape(3, 3), (3, 3))
     for gradient in ([7, 1, 7], frozen.tolist()), (np.array([7, 1, 7], np.uint8), frozen), (ids.short(), rows.cpu()):
@@ -243,6 +250,20 @@ def test_bad_input_raises_the_error_of_the_host_and_changes_nothing(device, ids,
         errors.append((caught.type, str(caught.value)))
     assert errors[1] == errors[0]
     assert acc.apply_grad(ids, rows).num_accumulated == 1
+
+
+def test_rejected_gradients_leak_no_pinned_memory(device, ids, rows, monkeypatch):
+    def count_mailboxes():
+        return len(streams._dropped) + sum(map(len, streams._idle.values()))
+
+    monkeypatch.setattr(streams, "_MAX_DROPPED", 4)
+    group = gq.AccumulatorGroup(dict.fromkeys("abc", gq.SparseSpec("float32", SHAPE)), device=device)
+    before = count_mailboxes()
+    for _ in range(10):
+        with pytest.raises(gq.InvalidArgumentError, match="a: index of slice 1 is negative"):
+            group.apply(dict.fromkeys("abc", (ids - 2, rows)))
+    gc.collect()
+    assert count_mailboxes() <= before + 8
 
 
 def test_the_shape_of_a_gradient_limits_its_ids(device, ids, rows):
@@ -378,6 +399,7 @@ def test_no_failed_allocation_loses_a_gradient(device, ids, rows, failing_alloca
 
 @pytest.mark.cuda
 def test_a_full_gpu_loses_no_gradient(device):
+    torch.cuda.empty_cache()
     acc = gq.SparseConditionalAccumulator("float32", (2**20, 64), device=device)
     ids, rows = torch.arange(2**20, device=device), torch.ones(2**20, 64, device=device)
     acc.apply_grad(ids, rows)

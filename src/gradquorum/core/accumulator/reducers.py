@@ -83,7 +83,7 @@ They are the reducer, the row shape or None for any shape, and the table's numbe
 
 def fast_paths(spec: AccumulatorSpec, reducers: Sequence[Reducer | None]) -> list[FastPath]:
     """Return each member's fast path, or an empty list unless all have one. It needs a reducer in this process."""
-    if spec.policy.weighs or spec.devices:  # It cannot give a stale gradient less weight, and reads only the host.
+    if spec.policy.weighs:  # The fast path cannot give a stale gradient less weight.
         return []
     paths = []
     for member, reducer in zip(spec.members.values(), reducers, strict=True):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Any, cast
+from typing import Any, NoReturn, cast
 
 import numpy as np
 import torch
@@ -27,6 +27,7 @@ from gradquorum.core.gpu.tensors import as_array, raising_memory_error, to_devic
 
 _IDS_TILE, _VALUES_TILE = kernels.IDS_TILE.value, kernels.VALUES_TILE.value
 _CELLS = slice(kernels.CELLS.value, kernels.CELLS.value + NUM_CELLS)
+_REPORT_SIZE = _CELLS.stop // 8
 
 Sums = tuple[torch.Tensor, torch.Tensor, torch.Tensor]
 """Ascending ids, their rows and their counts."""
@@ -43,26 +44,35 @@ class _Member:
         self._largest = torch.finfo(self._accumulate).max
 
     def _copy(
-        self, block: GpuBlock, ids: UncheckedIds | None, values: torch.Tensor, dtype: torch.dtype, check_finite: bool
+        self,
+        block: GpuBlock,
+        ids: UncheckedIds | None,
+        values: torch.Tensor | NDArray[Any],
+        zero_copy: bool,
+        check_finite: bool,
+        dtype: torch.dtype | None = None,
     ) -> Pending[GpuBlock]:
-        """Fill a new block with one launch. If it is zero-copy, it keeps `values`, which must have the dtype."""
-        device, given, size = self._device, aligned(values), values.numel()
-        copy = None if block.is_zero_copy else torch.empty_like(given, dtype=dtype)
-        block.is_zero_copy = copy is None and given is values
-        block.values = given.detach() if copy is None else copy  # The lender may give its own tensor another shape.
+        """Fill a new block with one launch. If `dtype` is given, convert the values to it."""
+        device = self._device
+        given = aligned(to_device(values, device))
+        if zero_copy and dtype in (None, given.dtype) and not isinstance(values, np.ndarray):
+            # The alias keeps its shape, whatever the lender does to its own tensor.
+            copy, kept, block.is_zero_copy = None, given.detach(), given is values
+        else:
+            copy = kept = torch.empty_like(given, dtype=dtype)
         old_ids, num_ids, lowest, highest = None, 0, 0, 0
         if ids is not None:
-            old_ids, num_ids = to_device(ids.tensor, device).contiguous(), ids.tensor.numel()
-            block.ids = torch.empty_like(old_ids, dtype=torch.int64)
+            old_ids = to_device(ids.tensor, device).contiguous()
+            block.ids, num_ids = torch.empty_like(old_ids, dtype=torch.int64), old_ids.numel()
             lowest, highest = id_range(ids.num_rows)
-        block.num_bytes += 8 * num_ids + size * dtype.itemsize
+        block.values, block.num_bytes = kept, 8 * num_ids + kept.nbytes
 
         # Below this size, the rows of a repeated id cannot add up to infinity.
         large = self._largest / (2 * num_ids or 1) if check_finite else None
-        min_level = min_level_for(num_ids)
+        min_level, size = min_level_for(num_ids), given.numel()
         num_units, unit = kernels.in_units(size)
-        mailbox = acquire_mailbox(device, _CELLS.stop // 8)
-        mailbox.array.fill(0)
+        mailbox = acquire_mailbox(device, _REPORT_SIZE)
+        mailbox.bytes.fill(0)
         grid = max(num_tiles(num_ids, _IDS_TILE), num_tiles(size, _VALUES_TILE)), 1
         of_ids = old_ids, block.ids, num_ids, lowest, highest, min_level
         kernels.copy_gradient(device, grid, mailbox.tensor, *of_ids, given, copy, num_units, large, UNIT=unit)
@@ -122,9 +132,32 @@ class SparseReducer(_Member, AbstractSparseReducer):
             return block
         if not isinstance(indices, UncheckedIds):
             indices = UncheckedIds(to_device(indices, device))
-        rows = to_device(values, device)
-        block.is_zero_copy = zero_copy and rows is values
-        return self._copy(block, indices, rows, rows.dtype, check_finite)
+        return self._copy(block, indices, values, zero_copy, check_finite)
+
+    @raising_memory_error
+    def plain_block(  # type: ignore[override]
+        self,
+        indices: object,
+        values: object,
+        row_shape: tuple[int, ...],
+        num_table_rows: int,
+        weight: float,
+        zero_copy: bool,
+        check_finite: bool,
+    ) -> GpuBlock | None:
+        """Take only what `on_gpu.ids_and_rows` has returned. This waits, so it is not for groups."""
+        if type(indices) is not torch.Tensor or type(values) is not torch.Tensor:
+            return None
+        shape = values.shape
+        if indices.shape != shape[:1] or shape[1:] != row_shape or not shape or 0 in shape:
+            return None
+        block = GpuBlock(current_stream(self._device), weight)
+        try:
+            return self._copy(
+                block, UncheckedIds(indices, self._num_rows, _decline), values, zero_copy, check_finite
+            ).result()
+        except IndexError:
+            return None
 
     @raising_memory_error
     def merge(  # type: ignore[override]
@@ -223,10 +256,8 @@ class DenseReducer(_Member, AbstractDenseReducer):
         block = GpuBlock(current_stream(self._device), weight)
         if value is None:
             return block
-        values = to_device(value, self._device)
         block.num_carriers = 1
-        block.is_zero_copy = zero_copy and values is value and values.dtype is self._dtype
-        return self._copy(block, None, values, self._dtype, check_finite)
+        return self._copy(block, None, value, zero_copy, check_finite, self._dtype)
 
     @raising_memory_error
     def merge(  # type: ignore[override]
@@ -262,8 +293,8 @@ class DenseReducer(_Member, AbstractDenseReducer):
         block = GpuBlock(current_stream(self._device), parts.weight, is_sum=parts.weighted)
         if parts.total is None:
             return block
-        block.num_carriers, total = parts.num_carriers, to_device(parts.total, self._device)
-        return self._copy(block, None, total, total.dtype, check_finite=False).result()
+        block.num_carriers = parts.num_carriers
+        return self._copy(block, None, parts.total, zero_copy=False, check_finite=False).result()
 
     def _sum(self, log: Sequence[GpuBlock], shape: tuple[int, ...], dtype: torch.dtype, divisor: float) -> torch.Tensor:
         """Sum a log that has values, and round the quotient to `dtype`."""
@@ -286,6 +317,10 @@ class DenseReducer(_Member, AbstractDenseReducer):
         add(total, last, result, divisor)
         after_reading(log, stream)
         return result
+
+
+def _decline() -> NoReturn:
+    raise IndexError("an id is out of range")
 
 
 def _width(log: Sequence[GpuBlock]) -> int:

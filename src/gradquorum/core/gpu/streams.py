@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import weakref
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Generic, TypeVar
 
@@ -14,6 +15,8 @@ from triton.runtime import driver
 from gradquorum.core.gpu.tensors import raising_memory_error
 
 T = TypeVar("T")
+
+_MAX_DROPPED = 64
 
 
 class Stream:
@@ -80,8 +83,8 @@ def resolve(results: list[Any]) -> None:
 class Mailbox:
     """Pinned host memory, which kernels read and write in place.
 
-    Call `release` only after waiting for those kernels. An interrupted call never does so, and its kernels may still be
-    queued. Its mailbox is therefore neither reused nor freed.
+    Call `release` only after waiting for those kernels. A call that fails never does so, and its kernels may still be
+    queued. So the memory of a dropped mailbox is kept until the device has been idle.
 
     Attributes:
         tensor: the memory as int64, to pass to a kernel.
@@ -89,29 +92,42 @@ class Mailbox:
         bytes: that array as uint8.
     """
 
-    __slots__ = ("_idle", "array", "bytes", "tensor")
+    __slots__ = ("__weakref__", "_idle", "array", "bytes", "tensor")
 
-    def __init__(self, size: int, is_pinned: bool, idle: list[Mailbox]) -> None:
-        self.tensor = torch.empty(size, dtype=torch.int64, device="cpu", pin_memory=is_pinned)
+    def __init__(self, device: torch.device, size: int, idle: list[Mailbox]) -> None:
+        self.tensor = torch.empty(size, dtype=torch.int64, device="cpu", pin_memory=device.index is not None)
         self.array = self.tensor.numpy()
         self.bytes = self.array.view(np.uint8)
         self._idle = idle
-        _mailboxes.append(self)
+        weakref.finalize(self, _dropped.setdefault, self.tensor.data_ptr(), (device, self.tensor)).atexit = False
 
     def release(self) -> None:
         """Let another call use this mailbox."""
         self._idle.append(self)
 
 
-_mailboxes: list[Mailbox] = []
-_idle_by_size: collections.defaultdict[int, list[Mailbox]] = collections.defaultdict(list)
+_idle: collections.defaultdict[tuple[int, int], list[Mailbox]] = collections.defaultdict(list)
+"""The released mailboxes, by device and size."""
+_dropped: dict[int, tuple[torch.device, torch.Tensor]] = {}
+"""The device and memory of each dropped mailbox, by address."""
 
 
 def acquire_mailbox(device: torch.device, size: int) -> Mailbox:
     """Return a mailbox with at least `size` elements, of any content."""
     size = 1 << (size - 1).bit_length()
-    idle = _idle_by_size[size]
+    idle = _idle[device.index, size]
     try:
         return idle.pop()
     except IndexError:
-        return Mailbox(size, device.index is not None, idle)
+        _free_dropped()
+        return Mailbox(device, size, idle)
+
+
+def _free_dropped() -> None:
+    """Free the dropped mailboxes once there are many. It is rare, because it waits for all streams."""
+    if len(_dropped) >= _MAX_DROPPED:
+        dropped = _dropped.copy()  # Other threads may drop more during the wait.
+        for device in {device for device, _ in dropped.values() if device.index is not None}:
+            torch.cuda.synchronize(device)
+        for address in dropped:
+            _dropped.pop(address, None)

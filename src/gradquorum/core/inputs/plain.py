@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from gradquorum.core.engine import TENSOR_MEMORY
 from gradquorum.core.inputs.arrays import MAX_INT64
 from gradquorum.core.inputs.frameworks import is_torch, view_of
+from gradquorum.core.inputs.on_gpu import ids_and_rows
 from gradquorum.core.inputs.specs import SparseSpec
 
 PlainArrays: TypeAlias = tuple[NDArray[np.int64], NDArray[np.generic]]
@@ -32,6 +33,12 @@ def plain_gradient(spec: SparseSpec, indices: object, values: object, shape: obj
         (type(indices) is type(values) is ndarray and indices.dtype is _INT64) or type(values) in TENSOR_MEMORY
     ):
         return ((indices, values),)  # type: ignore[return-value]  # `plain_block` reads these as they are.
+    if spec._device is not None:
+        tensors = ids_and_rows(spec, indices, values)
+        is_plain = tensors[0] is not None and (
+            shape is None or (type(shape) is tuple and _plain_dims(shape) == spec.shape)
+        )
+        return (tensors,) if is_plain else None
     arrays = plain_arrays(spec, indices, values, shape)
     return None if arrays is None else (arrays,)
 
@@ -44,8 +51,10 @@ def plain_arrays(spec: SparseSpec, indices: object, values: object, shape: objec
     if spec._device is not None:
         return None
     ids: NDArray[Any] | None = indices if type(indices) is ndarray else view_of(indices)
+    if ids is None:
+        return None
     rows = values if type(values) is ndarray else view_of(values)
-    if ids is None or rows is None:
+    if rows is None:
         return None
     if ids.dtype is not _INT64 or ids.strides != (8,):
         if ids.ndim != 1 or ids.dtype.kind != "i":
