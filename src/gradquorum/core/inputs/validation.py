@@ -204,7 +204,7 @@ def _check_fully(
         ids = _unchecked(spec, where, ids, num_rows)
     elif not spec.keyed:  # A keyed member is a hash table, in which any id is valid.
         _check_range(where, ids, num_rows)  # checks 8, 9
-    row_shape = tuple(array.shape[1:])
+    row_shape = array.shape[1:]
     if not 0 < array.nbytes <= _SURELY_FITS:
         _check_size(where, spec, array.shape)
     late = None
@@ -212,7 +212,9 @@ def _check_fully(
         late = _declared_error(where, spec.shape, array.shape)  # check 10
     if late is None and dims:
         late = _trailing_error(where, dims, row_shape)  # check 11
-    if late is None and type(array) is np.ndarray:
+    if type(array) is not np.ndarray:
+        row_shape = tuple(row_shape)
+    elif late is None:
         array, borrowed = as_contiguous(array, borrowed)
     return CheckedSparse(ids, array, row_shape, borrowed, late), step
 
