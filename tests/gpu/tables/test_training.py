@@ -335,12 +335,23 @@ LOOKUPS = {
 }
 
 
-@pytest.mark.parametrize("name", LOOKUPS)
-def test_host_waits_once_in_the_backward_pass_and_nowhere_else(device, name):
+def test_bags_of_one_size_are_pooled_without_a_second_sort(device):
+    weight = gqt.sparsify(new_model(device))[0].weight
+    assert nn.functional.embedding_bag(torch.tensor([[7, 1]], device=device), weight).grad_fn.name() == "MeanBackward1"
+
+
+def test_bags_with_more_ids_than_rows_are_left_to_pytorch(device):
+    weight = gqt.sparsify(new_model(device))[0].weight
+    ids = torch.zeros(ROWS, 2, dtype=torch.int64, device=device)
+    assert nn.functional.embedding_bag(ids, weight).grad_fn.name().startswith("EmbeddingBagBackward")
+
+
+@pytest.mark.parametrize(("name", "set_to_none"), [*((name, True) for name in LOOKUPS), ("index", False)])
+def test_host_waits_once_in_the_backward_pass_and_nowhere_else(device, name, set_to_none):
     model = gqt.sparsify(new_model(device))
     optimizer = gqt.optim.AdamW(model[0].parameters())
     train(model, optimizer, range(3))
-    optimizer.zero_grad()
+    optimizer.zero_grad(set_to_none)
     ids, counts = batch(0, model), []
     look_up = functools.partial(LOOKUPS[name], model[0].weight, ids)
     loss = look_up().sum()

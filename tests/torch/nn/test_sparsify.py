@@ -422,6 +422,17 @@ def test_fused_optimizer_rejects_a_sparse_gradient_as_in_pytorch(name):
         optimizer.step()
 
 
+@pytest.mark.parametrize(("shape", "capacity"), [((100, 4), 16), ((100_000, 8), 316), ((100_000, 128), 1024)])
+def test_backlog_is_shorter_where_a_flush_is_cheap(shape, capacity):
+    table = sparsify(nn.Embedding(*shape))
+    optimizer = gqt.optim.Adam(table.parameters())
+    for _ in range(2):
+        table(torch.tensor([7])).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    assert len(table.weight.deferred.table.backlog.plans) == capacity
+
+
 def test_self_check_does_not_start_autograds_engine(monkeypatch):
     """On a machine with a GPU, the engine starts threads, and then refuses to run in a forked child."""
     from gradquorum.torch.weights.self_check import find_fault
