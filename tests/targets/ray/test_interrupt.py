@@ -83,7 +83,7 @@ def test_ctrl_c_after_submission_adds_the_outcome_as_a_note(make, monkeypatch, i
 
 def interrupt_take(acc, error):
     """Press Ctrl-C as a take receives its round, and make the call that gives the round back raise `error`."""
-    deliver, call, errors = Taker._deliver, Session.call, [error]
+    deliver, submit, errors = Taker._deliver, Session.submit, [error]
 
     def deliver_and_interrupt(self, take):
         deliver(self, take)
@@ -92,12 +92,12 @@ def interrupt_take(acc, error):
     def failing(self, method, *arguments):
         if name_of(method) == "give_back":
             raise errors.pop()
-        return call(self, method, *arguments)
+        return submit(self, method, *arguments)
 
     acc.apply_grad(*ROW)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Taker, "_deliver", deliver_and_interrupt)
-        patch.setattr(Session, "call", failing)
+        patch.setattr(Session, "submit", failing)
         with pytest.raises(KeyboardInterrupt):
             acc.take_grad(1, timeout=TIMEOUT)
     assert not errors

@@ -306,11 +306,12 @@ def test_rollback_restores_extra_even_if_it_changed_before_the_report(group, tmp
         assert params.extra == {"steps": 0}
 
 
-def test_chief_that_finds_live_tables_gets_the_extra_of_the_last_checkpoint(group, tmp_path, caplog):
+def test_chief_that_finds_live_tables_gets_the_extra_of_the_last_checkpoint(group, tmp_path, caplog, monkeypatch):
     with gq.Parameters(group, SGD(1.0), checkpoint=tmp_path) as first:
         first.extra["steps"] = 0
         step(first)
         first.extra["steps"] += 1
+        monkeypatch.setattr("gradquorum.api.autosave._open", set())  # A chief in another process cannot save `first`.
         second = gq.Parameters(group, SGD(1.0), checkpoint=tmp_path)
         assert (second.step, second.extra) == (1, {"steps": 0})
         second.close()
