@@ -9,6 +9,7 @@ import gradquorum as gq
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
 
+pytestmark = pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")
 NUM_STEPS = 6
 
 
