@@ -102,7 +102,7 @@ with gq.ray.local_cluster(num_cpus=1, object_store_memory=100 << 20) as ray:
     acc = gq.SparseConditionalAccumulator("float32", (5, 1), "watched", target="ray")
     done = run("RAY_AUTH_MODE=token gradquorum top --address ray")  # Without this setting, Ray may retry for 20 s.
     if done.returncode:  # Older releases of Ray have no tokens.
-        done = run(done.stderr.splitlines()[-1])
+        done = run(done.stderr.split("`")[-2])
     assert "watched" in done.stdout, done.stderr
 """
 
@@ -128,7 +128,7 @@ def test_plain_cluster_and_local_cluster_can_follow_each_other(tmp_path):
 
 @pytest.mark.ray
 @pytest.mark.slow
-def test_top_beside_a_local_cluster_names_the_token_that_lets_it_in(tmp_path):
+def test_top_beside_a_local_cluster_gives_a_command_that_works(tmp_path):
     run_without_network(BESIDE, tmp_path)
 
 
