@@ -61,7 +61,7 @@ def main() -> None:
 
     started = time.perf_counter()
     for _ in range(args.steps):
-        batch = training[torch.randint(len(training), (BATCH_SIZE,), device=args.device)]
+        batch = training[torch.randint(len(training), (BATCH_SIZE,))]
         optimizer.zero_grad()
         nn.functional.softplus(-margins(model, batch)).mean().backward()
         optimizer.step()

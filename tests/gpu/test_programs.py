@@ -7,6 +7,7 @@ import torch
 
 from gradquorum.cli import doctor
 from gradquorum.core import gpu
+from gradquorum.core.gpu import self_check
 from tests import manual
 from tests.interpreters import run_python
 
@@ -48,3 +49,14 @@ def test_the_doctor_finds_a_wrong_result(monkeypatch):
 def test_the_benchmarks_run():
     output = run_python("-m", "benchmarks.gpu", "--tiny").stdout
     assert "| 2 x 50 x 3 | zipf |" in output and "32 ids | SparseAdam |" in output
+
+
+def test_self_check_forgets_that_the_gpu_was_full(device, monkeypatch):
+    def full(*args, **kwargs):
+        raise RuntimeError("CUDA error: out of memory")
+
+    self_check.find_fault.cache_clear()
+    with monkeypatch.context() as patch, pytest.raises(RuntimeError, match="out of memory"):
+        patch.setattr(torch, "tensor", full)
+        self_check.find_fault(device)
+    assert self_check.find_fault(device) is None

@@ -96,3 +96,18 @@ def test_unscaling_each_micro_batch_is_rejected():
 def test_invalid_scaler_is_rejected(scaler):
     with pytest.raises(gq.InvalidArgumentError, match="scaler: expected a torch"):
         gqt.MicroBatchAccumulator([torch.nn.Parameter(torch.zeros(1))], 1, scaler=scaler)
+
+
+def test_flush_that_runs_out_of_memory_rescales_only_once(monkeypatch):
+    def out_of_memory(*args, **kwargs):
+        raise torch.OutOfMemoryError
+
+    parameter, scaler = torch.nn.Parameter(torch.zeros(2)), torch.amp.GradScaler("cpu", init_scale=8.0)
+    accumulator = gqt.MicroBatchAccumulator([parameter], 4, max_norm=100.0, scaler=scaler)
+    scaler.scale(parameter.sum()).backward()
+    accumulator.step()
+    scaler.update(4.0)
+    with monkeypatch.context() as patch, pytest.raises(torch.OutOfMemoryError):
+        patch.setattr(torch.linalg, "vector_norm", out_of_memory)
+        accumulator.flush()
+    assert accumulator.flush() and parameter.grad.tolist() == [4, 4]

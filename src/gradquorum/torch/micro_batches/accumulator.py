@@ -237,7 +237,8 @@ class MicroBatchAccumulator:
         Raises:
             InvalidArgumentError: a `.grad` holds a gradient that has not been accumulated (call `step()` first), or the
                 shape or dtype of a parameter has changed. The call has no effect.
-            ResourceExhaustedError: memory ran out. Nothing is lost; call `flush` again.
+            ResourceExhaustedError: memory ran out. Nothing is lost; call `flush` again. On a GPU, PyTorch's
+                `OutOfMemoryError` means the same.
         """
         # If a merge was interrupted, the group keeps its gradients for a retry, and `num_undelivered` is nonzero.
         if self._taken is None and not self._group.num_undelivered and not self._group.num_accumulated():
@@ -253,7 +254,7 @@ class MicroBatchAccumulator:
             self._taken = self._group.take(1, timeout=0)
         if self._scaled is None:
             merged = [self._merged(i, self._taken) for i in range(len(self._parameters))]
-            self._rescale_and_clip([grad for grad in merged if grad is not None])
+            self._clip_and_rescale([grad for grad in merged if grad is not None])
             self._scaled = merged
         on_devices = [None if grad is None else self._for_parameter(i, grad) for i, grad in enumerate(self._scaled)]
         self._handed_out.clear()
@@ -277,19 +278,21 @@ class MicroBatchAccumulator:
         rows = TableGradient.of(grad._indices()[0], grad._values(), grad.shape)
         return rows if type(parameter) is SparsifiedWeight else rows.dense()  # An evaluation may have made it plain.
 
-    def _rescale_and_clip(self, gradients: list[Any]) -> None:
-        """Rescale merged gradients to the scaler's current scale, and clip their unscaled norm to `max_norm`."""
-        scale = self._scale.current()
-        if scale != self._scale.held:  # `held` is the loss scale of the accumulated gradients.
+    def _clip_and_rescale(self, gradients: list[Any]) -> None:
+        """Clip the unscaled norm of merged gradients to `max_norm`, and rescale them to the scaler's current scale.
+
+        Only the norm allocates. It comes before any change, so that `flush` can be retried if memory runs out.
+        """
+        held, scale = self._scale.held, self._scale.current()  # `held` is the loss scale of these gradients.
+        if self._max_norm is not None:
+            self._total_norm = scale_down(gradients, self._max_norm * held) / held
+            if self._scale.enabled and not math.isfinite(self._total_norm):
+                # A gradient has overflowed, so the call above clipped nothing. The scaler skips that gradient's
+                # optimizer, but any other optimizer still steps. So clip the finite gradients.
+                scale_down(list(filter(is_finite, gradients)), self._max_norm * held)
+        if scale != held:
             for grad in gradients:
-                (grad._values() if grad.is_sparse else grad).mul_(scale / self._scale.held)
-        if self._max_norm is None:
-            return
-        self._total_norm = scale_down(gradients, self._max_norm * scale) / scale
-        if self._scale.enabled and not math.isfinite(self._total_norm):
-            # A gradient has overflowed, so the call above clipped nothing. The scaler skips that gradient's optimizer,
-            # but any other optimizer still steps. So clip the finite gradients.
-            scale_down(list(filter(is_finite, gradients)), self._max_norm * scale)
+                (grad._values() if grad.is_sparse else grad).mul_(scale / held)
 
     def _is_due(self) -> bool:
         """Return whether enough micro-batches are accumulated, or an interrupted merge must be retried."""
