@@ -90,7 +90,7 @@ def test_mypy_flags_exactly_the_lines_marked_as_wrong(cache):
     ],
 )
 def test_server_declares_every_option_of_the_class(kind, options):
-    own = {"dtype", "shape", "members", "shared_name", "target"}
+    own = {"dtype", "shape", "members", "shared_name", "target", "device"}  # A server rejects a device.
     assert options.__optional_keys__ == inspect.signature(kind).parameters.keys() - own
 
 

@@ -20,7 +20,9 @@ from gradquorum.core.inputs.limits import MAX_MEMBERS
 from gradquorum.core.inputs.staleness import STRICT, AbstractStaleness, Staleness, as_policy
 
 if TYPE_CHECKING:
-    import torch
+    from torch import device as Device
+else:
+    Device = object  # Annotations must resolve without PyTorch.
 
 EngineName = Literal["native", "reference"]
 Reduction = Literal["MEAN", "SUM", "MEAN_BY_COUNT", "MEAN_BY_WEIGHT"]
@@ -43,7 +45,7 @@ class AbstractSpec:
     """The reduction that combines the gradients of a round."""
     keyed = False
     """Whether the ids are arbitrary 64-bit keys, as in a hash table, instead of row numbers."""
-    _device: torch.device | None
+    _device: Device | None
     """The GPU on which an accumulator keeps this member, or None for the host. It is neither compared nor stored."""
 
     def __init__(self, dtype: DTypeLike, shape: ShapeLike | None = None, reduction_type: Reduction = "MEAN") -> None:
@@ -61,7 +63,7 @@ class AbstractSpec:
         object.__setattr__(self, "reduction_type", reduction_type)
         object.__setattr__(self, "_device", None)
 
-    def _on(self, device: torch.device | None) -> Self:
+    def _on(self, device: Device | None) -> Self:
         """Return this spec for another device."""
         if device == self._device:
             return self
@@ -307,7 +309,7 @@ class AccumulatorSpec(_AccumulatorSpec):
         return as_policy(self.options.staleness)
 
     @property
-    def devices(self) -> list[torch.device]:
+    def devices(self) -> list[Device]:
         """The GPUs that have members."""
         return list({member._device: None for member in self.members.values() if member._device is not None})
 
