@@ -117,6 +117,11 @@ def defer_errors_in_multiprocessing(kind: type[T], reduce: Callable[[T], tuple[A
 
     A user's subclass or reducer is left alone, because `reduce` would drop whatever it adds.
     """
+    register_reducer(kind, reduce)
+
+
+def register_reducer(kind: type[T], reduce: Callable[[T], tuple[Any, ...]]) -> None:
+    """Make `multiprocessing` pickle one of our classes with `reduce`, unless the class has a reducer already."""
     from multiprocessing.reduction import ForkingPickler
 
     if kind.__module__.startswith("gradquorum.") and kind not in ForkingPickler(io.BytesIO()).dispatch_table:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Sequence
-from multiprocessing.reduction import ForkingPickler
 from typing import Any, Self, SupportsIndex, TypeGuard
 
 import numpy as np
@@ -13,6 +12,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.multiprocessing.reductions import reduce_tensor
 
+from gradquorum.api.reattaching import register_reducer
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.weights.addresses import ADDRESSES, STORAGES, give_out, is_handed_out
@@ -280,7 +280,7 @@ for _name in READ_MEMORY | ADDRESSES | STORAGES | {"share_memory_", "__reduce_ex
 
 
 # `multiprocessing` finds its way to send a tensor by the exact class. Its default fails for a tensor on a GPU.
-ForkingPickler.register(TableGradient, lambda grad: reduce_tensor(grad.dense()))
+register_reducer(TableGradient, lambda grad: reduce_tensor(grad.dense()))
 
 
 def has_rows(grad: object) -> TypeGuard[TableGradient]:

@@ -9,7 +9,6 @@ import copy
 import operator
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from multiprocessing.reduction import ForkingPickler
 from typing import Any, Self, SupportsIndex
 
 import torch
@@ -241,7 +240,7 @@ class Alias(Watched, metaclass=TransparentTensorMeta):
 
 
 # `multiprocessing` finds its way to send a tensor by the exact class. Its default fails for a tensor on a GPU.
-ForkingPickler.register(Alias, lambda alias: reduce_tensor(alias.as_plain("pickling")))
+register_reducer(Alias, lambda alias: reduce_tensor(alias.as_plain("pickling")))
 
 
 def _look_up(function: Callable[..., Tensor], args: Sequence[Any], kwargs: dict[str, object]) -> Tensor | None:
