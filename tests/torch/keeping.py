@@ -51,7 +51,6 @@ def run_program(seed, model, twin, kept, step, twins_step, gathered=contextlib.n
     Only a dict that would follow in PyTorch may raise, and only after the model has changed.
     """
     choose, num_raised = random.Random(seed).choice, 0
-    has_copies = gathered is not contextlib.nullcontext or isinstance(model[0], gqt.KeyedEmbedding)
     fresh = set()
     kept = [(ours, plain, "itself") for ours, plain in kept]
     fresh.update(range(len(kept)))
@@ -75,13 +74,11 @@ def run_program(seed, model, twin, kept, step, twins_step, gathered=contextlib.n
             fresh.clear()
         else:
             ours, plain, way = kept[index := choose(range(len(kept)))]
-            if way == "detached" and has_copies and index not in fresh:
-                continue  # Views of a copy keep their values.
             try:
                 assert_same(saved(ours), plain)
                 copy.deepcopy(ours)
             except gq.InvalidArgumentError as error:
-                assert "outdated" in str(error) and way == "itself" and index not in fresh
+                assert "outdated" in str(error) and way in ("itself", "detached") and index not in fresh
                 num_raised += 1
                 continue
             if action == "load":

@@ -79,6 +79,22 @@ def test_tensor_from_inside_gathered_raises_without_its_dict():
         keeping.saved(kept)
 
 
+@pytest.mark.parametrize("kind", KINDS)
+@support.on_ranks
+def test_detached_tensors_raise_once_the_table_has_changed(kind):
+    wrapper, step = wrap(model := keeping.make_model(kind))
+    with wrapper.gathered():
+        inside = keeping.WAYS_TO_KEEP["detached"](model.state_dict())
+    with wrapper.gathered():
+        state = model.state_dict()
+    outside = keeping.WAYS_TO_KEEP["detached"](state)
+    keeping.assert_same(keeping.saved(inside), outside)
+    step(keeping.IDS)
+    for kept in inside, outside:
+        with rejects("outdated"):
+            keeping.saved(kept)
+
+
 @support.on_ranks
 def test_writes_to_a_sharded_table_and_to_its_copy_are_not_lost_in_silence():
     model = keeping.make_model("dense")

@@ -178,15 +178,60 @@ def test_state_dict_raises_after_training_in_a_thread():
         copy.deepcopy(best)
 
 
-def test_expiry_does_not_search_the_heap():
+def test_detached_tensors_expire_without_a_search_of_the_heap():
     model, step = start()
-    kept = model.state_dict()
-    view = kept["0.weight"].detach()
-    before = view.clone()
+    kept = keeping.WAYS_TO_KEEP["detached"](model.state_dict())
+    view = model.state_dict()["0.weight"].detach().detach()
+    assert not vars(copy.deepcopy(view)) and not vars(keeping.saved(view))
     with mock.patch.object(gc, "get_objects", wraps=gc.get_objects) as search:
         step()
     search.assert_not_called()
-    assert view.equal(before)
+    for tensor in view, kept["0.weight"]:
+        with outdated():
+            tensor.sum()
+    keeping.assert_same(keeping.saved(kept), model.state_dict())
+
+
+def start_adagrad():
+    model = keeping.make_model("keyed")
+    optimizer = gqt.optim.Adagrad(model.parameters(), 0.1)
+    return model, optimizer, keeping.stepper(model, optimizer)
+
+
+@pytest.mark.parametrize("is_loaded", [False, True])
+@pytest.mark.parametrize("in_background", [False, True])
+def test_kept_optimizer_state_is_saved_with_its_current_values(in_background, is_loaded):
+    _, optimizer, step = start_adagrad()
+    step(keeping.IDS)
+    if is_loaded:
+        optimizer.load_state_dict(optimizer.state_dict())
+    kept = optimizer.state_dict()
+    with ThreadPoolExecutor(1) as thread:
+        for new_id in 20, 21:
+            step(torch.tensor([1, new_id]))
+            saved = thread.submit(keeping.saved, kept).result() if in_background else keeping.saved(kept)
+            keeping.assert_same(saved["state"], optimizer.state_dict()["state"])
+    with outdated():
+        optimizer.load_state_dict(kept)
+
+
+def test_optimizer_state_from_before_the_first_step_is_not_saved_without_its_rows():
+    _, optimizer, step = start_adagrad()
+    kept = optimizer.state_dict()
+    step(keeping.IDS)
+    with outdated():
+        keeping.saved(kept)
+
+
+def test_loaded_optimizer_state_outlives_a_step_of_its_source():
+    model, optimizer, step = start_adagrad()
+    step(keeping.IDS)
+    state, expected = optimizer.state_dict(), copy.deepcopy(optimizer.state_dict()["state"][0])
+    model.load_state_dict(model.state_dict())
+    _, other, _ = start_adagrad()
+    other.load_state_dict(state)
+    step(keeping.IDS)
+    assert other.state_dict()["state"][0]["sum"].equal(expected["sum"])
 
 
 def test_tied_tables_load_their_own_state_dict():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
@@ -16,7 +17,7 @@ from gradquorum.torch.sharding.optimizers import groups_with_shards, whole_state
 from gradquorum.torch.steps.kinds import counts_steps
 from gradquorum.torch.steps.stepper import AbstractStepper, Group, with_groups
 from gradquorum.torch.tensors import DTYPES
-from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight
+from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight, is_keyed
 from gradquorum.torch.weights.module_table import check_optimizer_state
 from gradquorum.torch.weights.sparsified import state_to_save
 
@@ -99,11 +100,13 @@ class FusedOptimizer(_Base):
     # Saving and loading. The next two methods do their work in hooks, so that the user's post-hooks see the result.
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state as PyTorch does. A keyed table's state is a copy, with its rows sorted by id."""
+        """Return the state as PyTorch does. A keyed table's state is a copy, which expires at the next step."""
 
         def complete(_: Any, saved: dict[str, Any]) -> None:
             for parameter, key in self._keys_in(saved):
                 saved["state"][key] = self._saved_state(parameter, saved["state"][key])
+                if type(parameter) is KeyedWeight and not parameter.passes_for_meta:
+                    saved["state"][key] = self._expiring(parameter, saved["state"][key])
             saved["param_groups"] = self._effective(saved["param_groups"])
 
         with self.register_state_dict_post_hook(complete, prepend=True):
@@ -180,8 +183,29 @@ class FusedOptimizer(_Base):
             return state
         return state_to_save(parameter, state)
 
+    def _expiring(self, weight: KeyedWeight, state: dict[str, Any]) -> dict[str, Any]:
+        """Return a keyed table's state with tensors that expire, because the step count beside them follows."""
+        names = "ids", *self._stepper_class.rule.state_names
+        entries = {
+            name: one.data for name, one in state.items() if name in names and type(one) is Tensor and one.is_cpu
+        }
+        optimizer_reference, weight_reference = weakref.ref(self), weakref.ref(weight)
+        has_ids = "ids" in entries  # A state from before the first step has no entry for them.
+
+        def read() -> dict[str, Tensor]:
+            optimizer, table = optimizer_reference(), weight_reference()
+            if optimizer is None or table is None or not has_ids:
+                return {}
+            current = FusedOptimizer._saved_state(optimizer, table, optimizer.state.get(table, {}))
+            return {name: current[name] for name in names if name in current}
+
+        weight.own.copies.add_optimizer_state(entries, read)
+        return state | entries
+
     def _restore_state(self, parameter: Tensor, saved: dict[str, Any]) -> None:
         """Load the ids of a parameter's saved state, and the entries that have their own dtype."""
+        if is_keyed(parameter):  # The saved tensors may expire with another table, but their `data` does not.
+            saved = {name: one.data if type(one) is Tensor else one for name, one in saved.items()}
         if "ids" in saved:
             self.state[parameter]["ids"] = saved["ids"]
         for name, dtype in self._state_dtypes(parameter).items():

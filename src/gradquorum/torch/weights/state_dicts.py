@@ -85,8 +85,11 @@ def tracking() -> Iterator[None]:
         yield
 
 
-def entries_showing(memory: Tensor) -> list[Tensor]:
-    """Return the tensors that `state_dict` has handed out for a weight that had this memory."""
+def entries_showing(memory: Tensor, *, with_views: bool) -> list[Tensor]:
+    """Return the tensors that `state_dict` has handed out for a weight that had this memory.
+
+    With `with_views`, also return the other plain tensors that show all of it, such as the results of `detach`.
+    """
 
     def showing(tensors: Iterable[object]) -> dict[int, Tensor]:
         plain = [one for one in tensors if isinstance(one, Tensor) and not isinstance(one, nn.Parameter)]
@@ -97,8 +100,12 @@ def entries_showing(memory: Tensor) -> list[Tensor]:
     entries = showing(tensor for tensor, _ in tracked(id(memory.untyped_storage())))
     if _compat.num_users(memory) > 1 + len(entries):
         # Nothing tracks a `state_dict` from before the model was wrapped. But PyTorch marks the dict itself.
-        states = [one for one in gc.get_objects() if type(one) is OrderedDict and hasattr(one, _compat.METADATA)]
+        things = gc.get_objects()
+        states = [one for one in things if type(one) is OrderedDict and hasattr(one, _compat.METADATA)]
         entries |= showing(value for state in states for value in list(state.values()))
+        if with_views:
+            entries |= showing(one for one in things if type(one) is Tensor and one is not memory)
+        del things  # The list may contain this frame, and that cycle would keep every object alive.
     return list(entries.values())
 
 
