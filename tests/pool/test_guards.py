@@ -43,11 +43,14 @@ LOST_WRITES = {  # Each defines `run(batch)`. The key is the name in the error.
 
 @pytest.mark.parametrize("name", LOST_WRITES)
 def test_write_that_adds_up_raises_and_names_the_variable(pool, load, name):
-    with pytest.raises(gq.InvalidArgumentError, match=r"return gradient, extra.*step\.outputs") as raised:
+    with pytest.raises(
+        gq.InvalidArgumentError, match=r"return gradient, extra.*step\.outputs.*generators.*timers"
+    ) as raised:
         outputs_of(pool, load(LOST_WRITES[name]).run)
     assert str(raised.value).split()[2].endswith(f"{name},")
 
 
+KEY = "class Key:\n def __init__(self, name): self.name = name\n def __hash__(self): return hash(self.name)\n"
 HARMLESS = {
     "dict": "cache = {}\ndef run(batch): return cache.setdefault(batch % 5, [batch % 5])[0]",
     "lazy": "table = None\ndef run(batch):\n global table; table = table or list(range(5)); return table[batch % 5]",
@@ -63,6 +66,8 @@ HARMLESS = {
     "generator": "import random\ng = random.Random(0)\ndef run(batch):\n g.random(); return batch % 5",
     "logger": "import logging\nlog = logging.getLogger('x')\ndef run(batch):\n log.debug('x'); return batch % 5",
     "hash of numbers": "def run(batch): return hash(batch) % 5",
+    "hashable key beside a hash of numbers": KEY
+    + "def run(batch): return {Key(Key('a')): hash(batch) % 5}.popitem()[1]",
     "hashable key": (
         "import dataclasses\n@dataclasses.dataclass(frozen=True)\nclass Key: word: str\n"
         "def run(batch): return {Key('a'): batch % 5}[Key('a')]"
@@ -88,7 +93,9 @@ def test_cache_costs_each_worker_two_more_batches_and_the_bodys_changes_none(poo
 
 
 @pytest.mark.skipif(not sys.flags.hash_randomization, reason="PYTHONHASHSEED=0 makes all processes agree")
-@pytest.mark.parametrize("call", ["hash('word')", "hash((1, b'word'))", "[*map(hash, ['word'])][0]"])
+@pytest.mark.parametrize(
+    "call", ["hash('word')", "hash((1, b'word'))", "[*map(hash, ['word'])][0]", "hash(Key('word'))"]
+)
 def test_hash_of_a_string_raises(pool, load, call):
-    with pytest.raises(gq.InvalidArgumentError, match=r"hash\(.*word.*string_ids.*PYTHONHASHSEED"):
-        outputs_of(pool, load(f"def run(batch): return {call} % 100").run)
+    with pytest.raises(gq.InvalidArgumentError, match=r"hash\(.*word.*string_ids.*PYTHONHASHSEED.*key of a cache"):
+        outputs_of(pool, load(f"{KEY}def run(batch): return {call} % 100").run)

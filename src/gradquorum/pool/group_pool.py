@@ -30,7 +30,8 @@ from gradquorum.targets.server.protocol.keys import known_key, remember_key
 
 _LOST_WRITE = (
     "gradient_of updates {name}, but each worker has its own copy, so your process would miss the updates. Write "
-    "`return gradient, extra` in gradient_of, and update it in the loop's body: `for extra in step.outputs: ...`"
+    "`return gradient, extra` in gradient_of, and update it in the loop's body: `for extra in step.outputs: ...`. "
+    "Create random generators before the loop, and keep timers in local variables"
 )
 
 _logger = logging.getLogger("gradquorum")

@@ -90,7 +90,9 @@ def test_write_that_the_chief_would_miss_raises_and_leaves_the_model_unchanged(p
 
     model = make_model()
     update, name = make(model)
-    with pytest.raises(gq.InvalidArgumentError, match=rf"loss_of updates {name}, .*`return loss, extra`"):
+    with pytest.raises(
+        gq.InvalidArgumentError, match=rf"loss_of updates {name}, .*`return loss, extra`.*generators.*timers"
+    ):
         train(pool, pool.holder, model, loss_of)
     torch.testing.assert_close(model.state_dict(), make_model().state_dict(), rtol=0, atol=0)
 
@@ -122,13 +124,27 @@ def averaged_teacher(model):
     return lambda model, ids: (model(ids) - teacher(ids)).square().mean(), average
 
 
+class NormWithActivation(nn.BatchNorm1d):
+    def __init__(self):
+        super().__init__(4, affine=False, dtype=torch.float64)
+        self.activation = nn.ReLU()
+
+    def forward(self, rows):
+        return self.activation(super().forward(rows))
+
+
+def derived_norm(model):
+    teacher = NormWithActivation()
+    return lambda model, ids: (model(ids) - teacher(ids.double().sin().diag())).square().mean(), lambda: None
+
+
 def progress_bar(model):
     bar = pytest.importorskip("tqdm").tqdm(file=io.StringIO())
     model.bar = bar
     return lambda model, ids: model(ids).square().mean(), bar.update
 
 
-@pytest.mark.parametrize("make", [hooked_activations, cached_targets, averaged_teacher, progress_bar])
+@pytest.mark.parametrize("make", [hooked_activations, cached_targets, averaged_teacher, derived_norm, progress_bar])
 def test_harmless_writes_give_the_result_of_one_process(pool, make):
     model, plain, holder = make_model(), make_model(), nn.Sequential()
     expected = train(PlainLoop(holder, 2), holder, plain, *make(plain))
@@ -176,7 +192,7 @@ def test_leftover_gradient_accumulation_raises(remainder, num_batches):
             optimizer.step()
             optimizer.zero_grad()
 
-    with pytest.raises(gq.InvalidArgumentError, match="raise batches_per_step"):
+    with pytest.raises(gq.InvalidArgumentError, match=r"raise batches_per_step.*gradients yourself.*zero_grad"):
         run_loop(body, [1] * num_batches)
 
 
@@ -211,6 +227,15 @@ def sum_by_hand(step, weight, optimizer):
         optimizer.step()
 
 
+def sum_in_place(step, weight, optimizer):
+    optimizer.sums = getattr(optimizer, "sums", 0) + weight.grad
+    if step.number % 2:
+        weight.grad.copy_(optimizer.sums)
+        optimizer.sums = 0
+        optimizer.step()
+    optimizer.zero_grad()
+
+
 @pytest.mark.parametrize(
     ("body", "factors", "change"),
     [
@@ -218,6 +243,7 @@ def sum_by_hand(step, weight, optimizer):
         (skip_spikes, [9, 9, 1, 1] + [9, 1] * 10, -12),
         (skip_and_clear, [1] * 20, -10),
         (sum_by_hand, [1] * 20, -20),
+        (sum_in_place, [1] * 20, -20),
     ],
 )
 def test_loop_that_skips_steps_on_purpose_trains(body, factors, change):

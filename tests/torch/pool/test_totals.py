@@ -1,5 +1,6 @@
 """A running total on the model raises, because a pool would miss batches. Other state that grows keeps working."""
 
+import collections
 import copy
 import types
 
@@ -47,6 +48,8 @@ TOTALS = {
     "dict": ({"loss": 0}, add_to_item),
     "list of losses": ([], lambda model, ids, loss: model.kept.append(loss.item())),
     "list of tensors": ([], lambda model, ids, loss: model.kept.append(loss.detach())),
+    "extended list": ([], lambda model, ids, loss: model.kept.extend((ids * loss).tolist())),
+    "list of short vectors": ([], lambda model, ids, loss: model.kept.append(loss.detach().reshape(1))),
     "list in a dict": ({"loss": []}, lambda model, ids, loss: model.kept["loss"].append((1, loss.item()))),
     "beside an array": (0, add_and_keep_the_last),
 }
@@ -120,7 +123,6 @@ RIGHT = {
         lambda model, ids, rows: model.kept.clamp_(min=min(int(ids.max()), 19)),
     ),
     "step counter": (0, lambda model, ids, rows: setattr(model, "kept", model.kept + 1)),
-    "schedule by examples": (0, lambda model, ids, rows: setattr(model, "kept", model.kept + len(ids))),
     "assigned step": (0, lambda model, ids, rows: setattr(model, "kept", int(ids[0]) // 16 + 1)),
 }
 
@@ -150,13 +152,41 @@ def test_growing_state_that_is_no_total_trains_as_before(caplog, kind, num_worke
 def test_memory_bank_in_lists_gets_the_first_batch_of_each_step(caplog):
     def loss_of(model, ids):
         model.kept["rows"].append(model(ids).detach())
-        model.kept["ids"].extend(ids.tolist())
+        model.kept["ids"].append(ids)
         return model(ids).sum()
 
     model = make_model({"rows": [], "ids": []})
     with gq.torch.WorkerPool(model, 0, batches_per_step=2) as pool:
         list(pool.backward(loss_of, BATCHES))
-    assert (len(model.kept["rows"]), model.kept["ids"], caplog.messages) == (20, torch.cat(BATCHES[::2]).tolist(), [])
+    assert (len(model.kept["rows"]), caplog.messages) == (20, [])
+    torch.testing.assert_close(model.kept["ids"], BATCHES[::2])
+
+
+def test_count_of_examples_raises_even_if_the_loss_depends_on_it():
+    def loss_of(model, ids):
+        model.kept += len(ids)
+        return model(ids).square().mean() * model.kept
+
+    with (
+        gq.torch.WorkerPool(make_model(0), 0, batches_per_step=2) as pool,
+        pytest.raises(gq.InvalidArgumentError, match="adds to kept, a running total"),
+    ):
+        list(pool.backward(loss_of, BATCHES))
+
+
+def test_error_for_a_list_advises_a_window_that_works():
+    def loss_of(model, ids):
+        model.kept.append(1.0)
+        return model(ids).sum()
+
+    with (
+        gq.torch.WorkerPool(make_model([]), 0, batches_per_step=2) as pool,
+        pytest.raises(gq.InvalidArgumentError, match=r"deque\(maxlen="),
+    ):
+        list(pool.backward(loss_of, BATCHES))
+    with gq.torch.WorkerPool(model := make_model(collections.deque(maxlen=9)), 0, batches_per_step=2) as pool:
+        list(pool.backward(loss_of, BATCHES))
+    assert len(model.kept) == 9
 
 
 def test_step_counter_that_only_later_affects_the_loss_counts_steps():

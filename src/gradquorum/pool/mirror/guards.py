@@ -7,6 +7,8 @@ writes to a value, the worker repeats the batch, and compares.
 
 from __future__ import annotations
 
+import sys
+import traceback
 from collections.abc import Callable
 
 from gradquorum.core.errors import InvalidArgumentError
@@ -104,12 +106,19 @@ def _forbid_string_hashes(reach: Reach) -> None:
 
 
 def _checked_hash(value: object, /) -> int:
-    if _has_string(value):
+    if _has_string(value) and not _is_for_a_container():
         raise InvalidArgumentError(
             f"hash({value!r:.40}): a worker would get another number than your process, because Python salts the "
-            "hashes of strings. For ids, use gradquorum.string_ids, or start Python with PYTHONHASHSEED=0"
+            "hashes of strings. For ids, use gradquorum.string_ids, or start Python with PYTHONHASHSEED=0. As the "
+            "key of a cache, use the string or the tuple itself"
         )
     return hash(value)
+
+
+def _is_for_a_container() -> bool:
+    """Return whether a `__hash__` method is running, and not because the program has called `hash`."""
+    names = [frame.f_code.co_name for frame, _ in traceback.walk_stack(sys._getframe())]  # noqa: TID251
+    return next(name for name in reversed(names) if name in ("__hash__", _checked_hash.__name__)) == "__hash__"
 
 
 def _has_string(value: object) -> bool:

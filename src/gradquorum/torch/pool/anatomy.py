@@ -142,4 +142,5 @@ class GuardedAnatomy(TorchAnatomy):
         if kind is not Kind.INSTANCE or not isinstance(thing, nn.Module) or type(thing) is nn.Module:
             return kind
         is_layer = type(thing).__module__.startswith("torch.nn.") and next(thing.children(), None) is None
-        return Kind.CONSTANT if is_layer else kind
+        is_norm = "track_running_stats" in vars(thing)  # This includes the program's subclasses of `BatchNorm`.
+        return Kind.CONSTANT if is_layer or is_norm else kind

@@ -78,7 +78,8 @@ class SkippedSteps:
                 "optimizer.step(): expected an update in each step of the pool, but the loop's body has left steps "
                 "out before every update. The pool replaces .grad in each step, so their batches were not trained. To "
                 "accumulate gradients, raise batches_per_step, and call optimizer.step() in every step. To skip a "
-                "step on purpose, call optimizer.zero_grad() instead"
+                "step on purpose, call optimizer.zero_grad() instead. If you have used the gradients yourself, call "
+                "zero_grad() afterwards"
             )
 
 

@@ -3,8 +3,8 @@
 A pool keeps only the changes of each step's first batch, so a running total would miss the other batches. But a value
 that grows may also be a moving average, a maximum, an assigned step number, or the position in a memory bank. Its
 values alone cannot tell, so the chief *rehearses* one step: it adds an offset to the growing value, computes the step,
-and discards the gradients. The value is a total if it keeps the whole offset, grows, and nothing depends on
-it: no array, such as a memory bank, and for a single number not the loss.
+and discards the gradients. The value is a total if it keeps the whole offset, grows, and no array, such as a
+memory bank, depends on it.
 
 A value that grows by 1 counts steps, as under `DistributedDataParallel`. A list is a total if it collects numbers.
 """
@@ -16,7 +16,6 @@ import copy
 import math
 import sys
 from collections.abc import Iterable, Iterator, Mapping
-from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -24,7 +23,6 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.pool.mirror.snapshots import is_same
 from gradquorum.torch.pool.anatomy import is_record
 from gradquorum.torch.pool.state import Change, Key, ModelState
 
@@ -37,13 +35,6 @@ _TOLERANCE = 2e-6
 CURE = "Write `return loss, extra` in loss_of, and update it in the loop's body: `for extra in step.outputs: ...`"
 
 
-class Rehearsal(NamedTuple):
-    """What the first batch of a rehearsed step has computed."""
-
-    changes: Mapping[Key, Change]
-    loss: float
-
-
 class Totals:
     """Tracks how the batches of one pool change the model's buffers and attributes. It decides once for each name."""
 
@@ -54,8 +45,8 @@ class Totals:
         """The number of elements of each value that awaits its rehearsal, by name."""
         self._shifted: Key | None = None
         self._offset = 0
-        self.rehearsed: Rehearsal | None = None
-        """The rehearsal of the current step, unless it has failed."""
+        self.rehearsed: Mapping[Key, Change] | None = None
+        """The changes that the first batch has made in the current step's rehearsal, unless that has failed."""
 
     @property
     def has_suspects(self) -> bool:
@@ -74,7 +65,7 @@ class Totals:
                 return key, _plus(value, self._offset)
         return None
 
-    def check(self, state: ModelState, changes: Mapping[Key, Change], loss: float) -> None:
+    def check(self, state: ModelState, changes: Mapping[Key, Change]) -> None:
         """Raise if `changes`, which a step's first batch made and `state` does not have yet, add to a running total."""
         shifted, self._shifted = self._shifted, None
         for key, change in changes.items():
@@ -82,7 +73,7 @@ class Totals:
             module = state.module_of(key)
             if _is_metric(module):
                 raise _total_error(name.rpartition(".")[0])
-            if key == shifted and self._is_total(key, state, changes, loss):
+            if key == shifted and self._is_total(key, state, changes):
                 self._suspects[name] = 0  # A loop that tries again must get the same error.
                 raise _total_error(name)
             if name not in self._decided and not _keeps_averages(module):
@@ -93,7 +84,7 @@ class Totals:
         if _has_gained_a_number(_fields_or_self(old), _fields_or_self(new)):
             self._rises[name] += 1
             if self._rises[name] >= _LIST_RISES:
-                raise _total_error(name)
+                raise _total_error(name, ". For a window of recent values, use collections.deque(maxlen=...)")
             return
         before = _amount(old)
         after = _amount(new)
@@ -107,12 +98,10 @@ class Totals:
                 self._decided.add(name)
                 self._suspects[name] = _size(new)
 
-    def _is_total(self, key: Key, state: ModelState, changes: Mapping[Key, Change], loss: float) -> bool:
-        """Return whether the entry `key` has grown and kept the rehearsal's offset, and nothing depends on it."""
+    def _is_total(self, key: Key, state: ModelState, changes: Mapping[Key, Change]) -> bool:
+        """Return whether the entry `key` has grown and kept the rehearsal's offset, and no array depends on it."""
         value = changes[key].value
         if self.rehearsed is None or _differs_by(value, state.get(key), 0):
-            return False
-        if _size(value) == 1 and not is_same(self.rehearsed.loss, loss):
             return False
         offsets = {
             other: 0
@@ -120,17 +109,17 @@ class Totals:
             if _size(change.value) > 1 and not _keeps_averages(state.module_of(other))
         }
         offsets[key] = self._offset
-        rehearsed = self.rehearsed.changes
+        rehearsed = self.rehearsed
         return all(
             one in rehearsed and _differs_by(rehearsed[one].value, changes[one].value, offset)
             for one, offset in offsets.items()
         )
 
 
-def _total_error(name: str) -> InvalidArgumentError:
+def _total_error(name: str, advice: str = "") -> InvalidArgumentError:
     return InvalidArgumentError(
         f"loss_of adds to {name}, a running total, but the pool keeps only the change made by the first batch of each "
-        f"step. {CURE}"
+        f"step. {CURE}{advice}"
     )
 
 
@@ -155,14 +144,14 @@ def _is_numeric(value: object) -> bool:
 
 
 def _has_gained_a_number(old: object, new: object) -> bool:
-    """Return whether a list has grown by one item of numbers, such as a loss. A memory bank gains rows instead."""
+    """Return whether a list has grown by single numbers, such as losses. A memory bank gains rows instead."""
     if isinstance(old, dict) and isinstance(new, dict):
         return any(_has_gained_a_number(old.get(name), items) for name, items in new.items())
     if not isinstance(old, list | collections.deque) or not isinstance(new, list | collections.deque):
         return False
-    if len(new) != len(old) + 1 or getattr(new, "maxlen", None):  # A bounded window is a moving average.
+    if len(new) <= len(old) or getattr(new, "maxlen", None):  # A bounded window is a moving average.
         return False
-    return {array.ndim for array in _arrays_in(new[-1])} == {0}
+    return {array.size for array in _arrays_in(new[-1])} == {1}
 
 
 def _fields_or_self(value: object) -> object:

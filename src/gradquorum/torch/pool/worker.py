@@ -33,7 +33,8 @@ In that step, the worker checks the model's buffers and attributes for changes m
 """
 _LOST_WRITE = (
     f"loss_of updates {{name}}, but each worker has its own copy, so your process would miss the updates. {CURE}. "
-    "If the loss needs this state, as with a memory bank, make it a buffer of the model"
+    "If the loss needs this state, as with a memory bank, make it a buffer of the model. Create random generators "
+    "before the loop, and keep timers in local variables"
 )
 
 
