@@ -175,6 +175,29 @@ def test_load_cures_diverged_tables_without_saving_them(start, tmp_path):
     assert saved_step(tmp_path) == 2
 
 
+def test_load_cures_diverged_tables_that_have_become_the_first_checkpoint(start, tmp_path):
+    train(elsewhere(None), 3).save(tmp_path / "best")
+    with start() as params:
+        train(params, 1, np.nan).load(tmp_path / "best")
+    assert np.isfinite(gq.load_tables(tmp_path).export("emb")).all()
+
+
+def test_loading_the_best_model_leaves_the_latest_step_of_tables_with_a_mask(start, tmp_path):
+    with train(start(init={"emb": [[-np.inf], [0], [0], [0]]}), 1) as params:
+        params.save(tmp_path / "best")
+        train(params, 2).load(tmp_path / "best")
+    assert saved_step(tmp_path) == 3
+
+
+def test_save_to_another_folder_succeeds_although_the_own_folder_cannot_be_written(make, tmp_path):
+    params = train(gq.Parameters(make.group(MEMBERS), SGD(1.0), checkpoint=tmp_path / "run"), 1)
+    shutil.rmtree(tmp_path / "run")
+    (tmp_path / "run").touch()
+    params.save(tmp_path / "rescued")
+    params._close()
+    assert saved_step(tmp_path / "rescued") == 1
+
+
 def test_first_load_keeps_changes_that_cannot_be_saved_and_the_second_discards_them(start, tmp_path):
     params = train(start(), 1)
     params.save(tmp_path / "best")
@@ -204,6 +227,26 @@ def test_cell_starts_afresh_after_its_folder_was_removed(start, tmp_path):
     first.close()
     train(second, 1).close()
     assert saved_step(tmp_path) == 1
+
+
+@pytest.mark.parametrize("every", [None, 2])
+def test_cell_starts_afresh_after_its_folder_was_removed_and_created_again(start, tmp_path, every):
+    first = train(start(checkpoint_every=every), 3)
+    shutil.rmtree(tmp_path)
+    tmp_path.mkdir()
+    first.extra["model"] = object()
+    start()
+    first.close()
+    assert not has_checkpoint(tmp_path)
+
+
+def test_cell_names_the_open_parameters_whose_extra_cannot_be_saved(start):
+    first = train(start(), 3)
+    first.extra["model"] = object()
+    with pytest.raises(gq.InvalidArgumentError, match=r"earlier Parameters.*at step 3.*from their `extra`"):
+        start()
+    del first.extra["model"]
+    assert start().step == 3
 
 
 def test_cell_that_has_diverged_resumes_from_the_checkpoint(start):

@@ -241,6 +241,132 @@ def test_finished_worker_that_is_restarted_too_does_not_count_for_the_next_epoch
     assert sync.run(None, timeout=TIMEOUT) == 1
 
 
+def train(sync, index, end):
+    """Train a worker's batches up to a position, one in each round. Return its handle, which has not left."""
+    worker = sync.worker(index)
+    while worker.position < end:
+        begin_and_apply(worker)
+        assert sync.run(1, timeout=TIMEOUT) == 1
+    return worker
+
+
+def test_restart_of_all_workers_after_a_timeout_does_not_count_for_the_next_epoch(make):
+    with gq.SyncReplicas(make_acc(make, 2), 1, num_workers=2, update=ignore) as sync:
+        train(sync, 0, 1).leave()
+        assert awaited_in(sync) == (1,)
+        for index in range(2):
+            train(sync, index, 1).leave()
+        assert sync.run(None, timeout=TIMEOUT) == 0
+        assert awaited_in(sync) == (0, 1)
+
+
+def test_timeout_of_a_slow_worker_lets_another_have_no_batches_in_the_next_epoch(make):
+    with gq.SyncReplicas(make_acc(make, 2), 1, num_workers=2, update=ignore) as sync:
+        slow = train(sync, 1, 1)
+        train(sync, 0, 1).leave()
+        awaited_in(sync)
+        slow.leave()
+        assert sync.run(None, timeout=TIMEOUT) == 0
+        for index in range(2):
+            train(sync, index, 1).leave()
+        assert sync.run(None, timeout=TIMEOUT) == 0
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+@pytest.mark.parametrize("dies_first", [False, True])
+def test_restart_of_all_workers_before_any_error_does_not_count_for_the_next_epoch(make, dies_first, order):
+    with gq.SyncReplicas(make_acc(make, 2), 1, num_workers=2, update=ignore) as sync:
+        if dies_first:
+            die(sync, 1)
+        train(sync, 0, 1).leave()
+        if not dies_first:
+            die(sync, 1)
+        for index in order:
+            train(sync, index, 1).leave()
+        assert sync.run(None, timeout=TIMEOUT) == 0
+        assert awaited_in(sync) == (0, 1)
+
+
+def test_death_does_not_make_a_repeat_of_a_worker_that_is_about_to_finish_its_second_epoch(make):
+    with gq.SyncReplicas(make_acc(make, 2), 1, num_workers=2, update=ignore) as sync:
+        train(sync, 0, 1).leave()
+        ahead = train(sync, 0, 2)
+        die(sync, 1)
+        ahead.leave()
+        for end in 1, 2:
+            train(sync, 1, end).leave()
+        assert [sync.run(None, timeout=TIMEOUT) for _ in range(2)] == [0, 0]
+
+
+def test_timeout_explains_why_a_worker_without_batches_is_awaited_after_a_restart(interrupted):
+    sync = interrupted
+    apply_and_leave(sync, 2)
+    assert sync.run(None, timeout=TIMEOUT) == 1
+    work(sync, 0, 1)
+    apply_and_leave(sync, 1)
+    apply_and_leave(sync, 2)
+    with pytest.raises(gq.DeadlineExceededError, match=r"twice at one position counts once.*start 0$"):
+        sync.run(None, timeout=0.05)
+    work(sync, 0, 1)
+    assert sync.run(None, timeout=TIMEOUT) == 0
+
+
+@pytest.fixture
+def died_ahead(make):
+    """A job whose worker has finished an epoch of two batches, and died in the next. The chief is in the first."""
+    with gq.SyncReplicas(make_acc(make, 1), 1, num_workers=1, update=ignore) as sync:
+        train(sync, 0, 2).leave()
+        with pytest.raises(KeyboardInterrupt), train(sync, 0, 3):
+            raise KeyboardInterrupt
+        assert dead_in(sync) == (0,)
+        yield sync
+
+
+@pytest.mark.parametrize("ends", [[4], [2, 4]], ids=["in its own epoch", "in the chief's epoch"])
+def test_restarted_worker_keeps_the_epochs_that_it_had_finished(died_ahead, ends):
+    for end in ends:
+        train(died_ahead, 0, end).leave()
+    assert [died_ahead.run(None, timeout=TIMEOUT) for _ in range(2)] == [0, 0]
+    assert awaited_in(died_ahead) == (0,)
+
+
+def test_epoch_that_a_dead_worker_had_finished_counts_only_once(died_ahead):
+    for end in 2, 4:
+        train(died_ahead, 0, end).leave()
+        assert died_ahead.run(None, timeout=TIMEOUT) == 0
+        assert awaited_in(died_ahead) == (0,)
+
+
+@pytest.mark.parametrize("dies_first", [False, True])
+def test_rollback_resets_the_epochs_that_a_dead_worker_had_finished(make, tmp_path, dies_first):
+    def train_to(end):
+        worker = sync.worker(0)
+        while worker.begin(timeout=TIMEOUT) is not None and worker.position < end:
+            worker.apply({"emb": one(0)})
+            sync.run(1, timeout=TIMEOUT)
+        return worker
+
+    group = make.group({"emb": gq.SparseSpec("float32", (10, 1))}, expected_workers=1, max_per_worker=1)
+    params = gq.Parameters(group, gq.optim.SGD(1.0))
+    with params, gq.SyncReplicas(group, 1, num_workers=1, update=params) as sync:
+        params.save(tmp_path)
+        train_to(2).leave()
+        with pytest.raises(KeyboardInterrupt), train_to(2):
+            if not dies_first:
+                params.load(tmp_path)
+            raise KeyboardInterrupt
+        params.load(tmp_path)
+        train_to(3).leave()
+        assert sync.run(None, timeout=TIMEOUT) == 0
+        assert awaited_in(sync) == (0,)
+
+
+def test_error_says_that_a_worker_is_given_up_for_one_epoch(interrupted):
+    die(interrupted, 2)
+    with pytest.raises(gq.UnavailableError, match=r"leave\(\) in each epoch"):
+        interrupted.run(None, timeout=TIMEOUT)
+
+
 def test_next_epoch_needs_no_extra_start_if_only_the_dead_worker_was_restarted(interrupted):
     for workers in [2], [0, 1, 2], [0, 1, 2]:
         for index in workers:

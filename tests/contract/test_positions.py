@@ -1,5 +1,7 @@
 """`worker.position`, which makes every batch count exactly once."""
 
+import shutil
+
 import numpy as np
 import pytest
 
@@ -238,6 +240,24 @@ def test_resumed_job_keeps_the_positions_of_its_own_earlier_checkpoint(make, tmp
     with run_job(make, folder and tmp_path / folder, 1, 0) as params:
         params.load(tmp_path / "best")
         assert positions(params._group, 0) == [2]
+
+
+def test_job_that_dies_before_its_first_automatic_save_keeps_the_positions_of_its_best_model(make, tmp_path):
+    with run_job(make, tmp_path / "run", 1, 2) as params:
+        params.save(tmp_path / "best")
+        shutil.copytree(tmp_path / "run", tmp_path / "after a kill")
+    with run_job(make, tmp_path / "after a kill", 1, 0) as params:
+        params.load(tmp_path / "best")
+        assert positions(params._group, 0) == [2]
+
+
+def test_advice_for_another_number_of_workers_mentions_the_saved_epoch(make, tmp_path):
+    run_job(make, tmp_path, 2).close()
+    with (
+        run_job(make, tmp_path, 1, 0) as params,
+        pytest.raises(gq.InvalidArgumentError, match=r"epoch in params\.extra"),
+    ):
+        positions(params._group, 0)
 
 
 @pytest.mark.parametrize(("before", "after"), [(4, 2), (2, 4)])

@@ -44,6 +44,8 @@ class AbstractUpdate(ABC):
 
     params: Any = None
     """The current parameters, or None if a user's function manages them."""
+    tensor_ids: frozenset[int] | None = None
+    """The `id` of each PyTorch tensor that this updates, or None if that is unknown."""
 
     @abstractmethod
     def __call__(self, gradient: Any, step: int) -> None:
@@ -130,7 +132,7 @@ class _TorchUpdate(AbstractUpdate):
                     "another tensor, which the optimizer would never update; pass dict(model.named_parameters()), "
                     "not state_dict()"
                 )
-        self.params = _in_user_structure(group, self._params)
+        self.params, self.tensor_ids = _in_user_structure(group, self._params), frozenset(stepped)
 
     def __call__(self, gradient: Any, step: int) -> None:
         from gradquorum.torch.assignment import grad_for

@@ -92,6 +92,28 @@ def test_thread_with_a_deep_copy_raises_in_the_chief(run_thread):
     assert isinstance(working.error(), gq.InvalidArgumentError)
 
 
+@pytest.mark.parametrize("has_optimizer", [False, True])
+def test_thread_may_use_the_own_model_of_a_chief_that_only_collects_gradients(run_thread, caplog, has_optimizer):
+    class Collector(torch.optim.SGD):
+        def step(self):
+            pass
+
+    def work():
+        with sync.worker(0) as worker:
+            for _ in itertools.islice(worker, NUM_STEPS):
+                model.weight.grad = torch.ones(1, 1)
+                gqt.apply_grad(worker, model, wait=True)
+
+    model = torch.nn.Linear(1, 1, bias=False)
+    group = gq.AccumulatorGroup(gqt.module_specs(model), expected_workers=1, max_per_worker=1)
+    update = Collector(model.named_parameters(), 0.1) if has_optimizer else lambda gradients: None
+    with gq.SyncReplicas(group, 1, num_workers=1, update=update) as sync:
+        working = run_thread(work)
+        assert sync.run(None, timeout=TIMEOUT) == NUM_STEPS
+    working.result()
+    assert ("a private copy" in caplog.text) != has_optimizer
+
+
 def test_thread_may_use_the_chiefs_own_model_at_a_rate_of_zero():
     model = torch.nn.Embedding(5, 2)
     assert train(model, model, lr=0.0) == NUM_STEPS

@@ -159,6 +159,13 @@ class ExpectRestart(Operation[None], frozen=True):
         state.expect_restart(handle, self.worker)
 
 
+class NoteEpochTimeout(Operation[None], frozen=True):
+    """Record that an epoch has timed out; see `AccumulatorState.note_epoch_timeout`."""
+
+    def run(self, state: AccumulatorState, handle: Handle) -> None:
+        state.note_epoch_timeout(handle)
+
+
 class HasFinished(Operation[bool], frozen=True):
     """Whether a worker has finished the current epoch."""
 

@@ -64,13 +64,21 @@ class Membership:
 
         Workers may run several epochs without waiting for the chief, who must then not wait for them to come back.
         """
+        self._finished_at: dict[Worker, int] = {}
+        """The position of each worker's latest finish."""
+        self._before_death: dict[Worker, tuple[int, int]] = {}
+        """The count of `finishes` that a death has reset, and the position of that death.
+
+        The restarted worker may run those epochs again, without batches. So they count only once it has trained on.
+        """
         self._restarting: dict[Worker, None] = {}
         """The workers whose death the chief knows. An epoch waits for them to join again, instead of raising again."""
         self._repeats: dict[Worker, int | None] = {}
         """Where each worker finished an interrupted epoch, or None until it has.
 
         The chief may restart all workers, and not only the dead. One that then finishes at the same position has
-        repeated that epoch. If it counted for the next one, that could end before the worker has joined.
+        repeated that epoch. If it counted for the next one, that could end before the worker has joined. A
+        repeat may come after the epoch has ended, so the entries outlast it.
         """
         self.num_live = 0
         self.num_left = 0
@@ -92,26 +100,52 @@ class Membership:
         if self._reasons:
             self._reasons.pop(worker, None)
 
-    def leave(self, worker: Worker, finished_at: int | None, why: str | None, log: Log, deferred: Log) -> None:
-        """Record that a worker has finished at a position, or has died if that is None."""
+    def leave(
+        self,
+        worker: Worker,
+        finished_at: int | None,
+        why: str | None,
+        positions: Mapping[Worker, int],
+        log: Log,
+        deferred: Log,
+    ) -> None:
+        """Record that a worker has finished at the position that it has last seen, or has died if that is None."""
         if worker in self._live:
+            position = positions.get(worker, 0)
             if why is not None:
                 self._reasons[worker] = one_line(why, _MAX_REASON_CHARACTERS)
             if not self._live[worker]:  # A worker that has finished stays so, however its process ends.
                 return
             if finished_at is None:
-                self._set(worker, False, log, deferred)
+                self._die(worker, position, log, deferred)
+                self.allow_repeats(list(self.finishes), positions)  # The chief may restart workers before any error.
             else:
-                self._finish(worker, finished_at, log, deferred)
+                self._finish(worker, finished_at, position, log, deferred)
 
-    def _finish(self, worker: Worker, position: int, log: Log, deferred: Log) -> None:
+    def _die(self, worker: Worker, position: int, log: Log, deferred: Log) -> None:
+        if position < self._finished_at.get(worker, 0):  # A rollback has undone a batch of a finished epoch.
+            self._before_death.pop(worker, None)
+        elif worker in self._finished_at:
+            count, _ = self._before_death.get(worker, (0, 0))
+            self._before_death[worker] = max(count, self.finishes.get(worker, 0)), position
+        self._set(worker, False, log, deferred)
+
+    def _finish(self, worker: Worker, seen: int, position: int, log: Log, deferred: Log) -> None:
         is_repeat = False
         if worker in self._repeats and self._repeats[worker] is None:
-            self._repeats[worker] = position
-        elif position:  # At 0, the worker has no batches at all, or the chief has given them up.
-            is_repeat = self._repeats.pop(worker, None) == position
+            self._repeats[worker] = seen
+        elif seen:  # At 0, the worker has no batches at all, or the chief has given them up.
+            is_repeat = self._repeats.pop(worker, None) == seen
+        self._finished_at[worker] = position
         if not is_repeat:
-            self._set(worker, False, log, deferred, self.finishes.get(worker, 0) + 1)
+            if self._dead:  # The chief may restart this worker together with the dead ones.
+                self._repeats[worker] = position
+            count = self.finishes.get(worker, 0)
+            earlier, died_at = self._before_death.get(worker, (0, position))
+            if position > died_at:
+                count = max(count, earlier)
+                self._before_death.pop(worker, None)
+            self._set(worker, False, log, deferred, count + 1)
         elif worker in self.finishes:
             self._set(worker, False, log, deferred, self.finishes[worker])
         else:  # The repeated epoch has ended meanwhile, so the worker has yet to join the current one.
@@ -152,6 +186,7 @@ class Membership:
     def undo_finishes(self, workers: Iterable[Worker], log: Log, deferred: Log) -> None:
         """Count those of `workers` that have finished as dead, because some of their batches must be repeated."""
         for worker in workers:
+            self._before_death.pop(worker, None)
             if worker in self.finishes and not self._live[worker]:
                 self._set(worker, False, log, deferred)
                 self._reasons[worker] = UNDONE
@@ -164,6 +199,8 @@ class Membership:
         if self._dead or self.max_gradients(log) != 0 or deferred.contributions:
             return False
         finishes = {worker: count - 1 for worker, count in self.finishes.copy().items() if count > 1}
+        earlier = {worker: (count - 1, at) for worker, (count, at) in self._before_death.copy().items() if count > 1}
+        self._before_death = earlier
         self.replace(dict.fromkeys(finishes, False), finishes, log, deferred)
         return True
 
@@ -178,7 +215,7 @@ class Membership:
         return UnavailableError(
             f"epoch: expected every worker to finish, but these have died: {sample.describe()}. No batch is lost. "
             "Restart the workers in this error's `left`, and loop again to go on with the same epoch. To give up a "
-            "worker's remaining batches instead, first call sync.worker(number).leave()",
+            "worker's remaining batches instead, first call sync.worker(number).leave() in each epoch",
             live=self.num_live,
             left=sort_workers(dead),
         )
@@ -187,12 +224,32 @@ class Membership:
         self, dead: Iterable[Worker], repeating: Iterable[Worker], positions: Mapping[Worker, int]
     ) -> None:
         """Let the epoch wait for the `dead` workers, and allow each worker in `repeating` to run it once more."""
-        self._repeats |= {worker: positions.get(worker) if worker in self.finishes else None for worker in repeating}
+        self.allow_repeats(repeating, positions)
         self._restarting |= dict.fromkeys(dead)
+
+    def allow_repeats(self, workers: Iterable[Worker], positions: Mapping[Worker, int]) -> None:
+        """Allow each of these workers to run the epoch once more, without counting for the next one."""
+        for worker in workers:
+            if worker not in self.finishes:
+                self._repeats[worker] = None
+            elif self._live[worker] and worker in self._finished_at:  # Its position may be in a later epoch.
+                self._repeats[worker] = self._finished_at[worker]
+            else:
+                self._repeats[worker] = positions.get(worker)
+
+    @property
+    def lacks_workers(self) -> bool:
+        """Whether the epoch cannot end until a worker is started."""
+        return bool(self._dead or self._num_awaited)
 
     def awaits_restarts(self, quorum: Quorum) -> bool:
         """Return whether a quorum is part of an epoch that waits for its dead workers, and so must not fail."""
         return isinstance(quorum, LiveQuorum) and quorum.drains and bool(self._dead) and not self.newly_dead
+
+    def restore(self, workers: dict[Worker, bool], finishes: Mapping[Worker, int], log: Log, deferred: Log) -> None:
+        """Like `replace`, for a snapshot. Its positions replace those that the earlier finishes refer to."""
+        self.replace(workers, finishes, log, deferred)
+        self._finished_at, self._before_death = {}, {}
 
     def replace(self, workers: dict[Worker, bool], finishes: Mapping[Worker, int], log: Log, deferred: Log) -> None:
         """Replace all workers. `workers` maps each new worker to whether it is live."""

@@ -77,6 +77,6 @@ def why_no_positions(staleness: AbstractStaleness, num_workers: int | None, num_
         return (
             f"position: the checkpoint has the positions of {num_saved} workers, but the group expects {num_workers}, "
             f"so they would pick other batches. Resume with {num_saved} workers. To start again at position 0, create "
-            "Parameters with a new checkpoint= folder, and call load with the old one"
+            "Parameters with a new checkpoint= folder, call load with the old one, and reset your epoch in params.extra"
         )
     return None

@@ -6,6 +6,7 @@ a fork without ``share_memory()``, would compute every gradient from the initial
 
 from __future__ import annotations
 
+import logging
 import weakref
 from collections.abc import Iterable
 from typing import TypeGuard
@@ -23,6 +24,8 @@ MAX_UNCHANGED_STEPS = 1000
 """The number of steps in which a worker's private parameters may all stay the same. It may refresh them that seldom."""
 _MIN_STEPS = 20
 """After this many steps without a change, the worker's end raises too."""
+
+_logger = logging.getLogger("gradquorum")
 
 
 class _Sample:
@@ -72,11 +75,23 @@ class _Probe:
 
     def _is_frozen(self, worker: LoopWorker) -> bool:
         is_here = worker._has_chief_here()
+        updated = (worker._tensors_of_chief() if is_here else None) or ()
+        if any(id(sample.parameter()) in updated for sample in self._samples):
+            return False
         return all(not sample.is_marked() and sample.is_frozen(is_here) for sample in self._samples)
 
     def raise_if_frozen(self, worker: LoopWorker) -> None:
         """Raise if enough steps have shown that the parameters do not follow the chief."""
-        if self._num_steps >= _MIN_STEPS and self._is_frozen(worker):
+        if self._num_steps < _MIN_STEPS or not self._is_frozen(worker):
+            return
+        if worker._has_chief_here() and worker._tensors_of_chief() is None:
+            # This may be the chief's own model, and the program's own update may only collect the gradients.
+            _logger.warning(
+                "grad: %d steps have changed none of this worker's parameters. If they are a private copy of the "
+                "chief's, set each one's .data to that of the chief's parameter",
+                self._num_steps,
+            )
+        else:
             raise InvalidArgumentError(
                 "grad: expected parameters that follow the chief's updates, but this worker's are not shared, and "
                 f"{self._num_steps} steps have changed none of them. For processes, call model.share_memory() before "
