@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from wordnet_data import WORDNET, read_kinds
 
-BATCH_SIZE, HELD_OUT = 1024, 37_000
+DIM, BATCH_SIZE, HELD_OUT = 32, 1024, 37_000
 
 
 def read_pairs(path: Path) -> Tensor:
@@ -25,7 +25,7 @@ def read_pairs(path: Path) -> Tensor:
 class Model(nn.Module):
     """A scorer for pairs of a noun and a kind. A positive score predicts that the noun is of that kind."""
 
-    def __init__(self, num_nouns: int, dim: int) -> None:
+    def __init__(self, num_nouns: int, dim: int = DIM) -> None:
         super().__init__()
         self.nouns = nn.Embedding(num_nouns, dim)
         self.kinds = nn.Embedding(num_nouns, dim)
@@ -48,7 +48,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--data", type=Path, default=WORDNET, help="WordNet's data.noun (default: %(default)s)")
     parser.add_argument("--steps", type=int, default=800, help="number of steps (default: %(default)s)")
-    parser.add_argument("--dim", type=int, default=32, help="elements in a row (default: %(default)s)")
+    parser.add_argument("--dim", type=int, default=DIM, help="elements in a row (default: %(default)s)")
     parser.add_argument("--device", default="cpu", help="where to train (default: %(default)s)")
     args = parser.parse_args()
 
