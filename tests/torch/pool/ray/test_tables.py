@@ -336,7 +336,7 @@ def test_direct_use_of_a_sharded_table_is_rejected():
         lambda: optimizer.load_state_dict(states[1]),
         lambda: model.weight[0],
         lambda: model.weight.data,
-        lambda: nn.init.zeros_(model.weight),
+        lambda: torch.no_grad()(model.weight.clamp_)(0, 1),
         lambda: copy.deepcopy(model),
         lambda: torch.save(model, io.BytesIO()),
         lambda: model.weight.grad.to_dense(),
