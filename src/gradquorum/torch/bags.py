@@ -47,7 +47,8 @@ class Bags(NamedTuple):
     def divisors(self, like: Any) -> Any:
         """Return the divisors that turn the sums into means, with the shape `[bags, 1]` and the dtype of `like`."""
         assert self.bounds is not None
-        return torch.from_numpy(np.maximum(np.diff(self.bounds), 1)[:, None]).to(like.dtype)
+        sizes = np.maximum(self.bounds[1:] - self.bounds[:-1], 1)
+        return torch.as_tensor(sizes[:, None], dtype=like.dtype, device="cpu")
 
     def sum(self, rows: Any) -> NDArray[Any]:
         """Return each bag's sum, given the rows as a tensor `[n, dim]`."""

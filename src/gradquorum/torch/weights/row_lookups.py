@@ -191,22 +191,23 @@ def _pool_on_cpu(weight: Tensor, lookup: _Lookup, bags: _Bags) -> Tensor | None:
     """Read a row for each distinct id, and pool them."""
     ids, padding_idx, mode = lookup.ids, lookup.padding_idx, bags.mode
     factors = None if bags.factors is None else bags.factors.reshape(-1)
+    array = ids.numpy()
     try:
-        bounds = check_bounds("", ids.numpy(), bags.offsets, bags.include_last_offset).copy()
+        bounds = check_bounds("", array, bags.offsets, bags.include_last_offset).copy()
     except InvalidArgumentError:
         return None
     if padding_idx is None and bags.max_norm is None and not torch.is_grad_enabled():
         # Run PyTorch's `embedding_bag` on the table if it is up to date, or else on up-to-date copies of the rows.
         # Using one kernel for both cases gives the same rounding.
         if (plain := _for_evaluation(weight)) is None:
-            groups = get_engine().group_ids(ids.numpy().ravel())
+            groups = get_engine().group_ids(array.ravel())
             lookup.ids, ids = torch.from_numpy(groups.distinct), torch.from_numpy(groups.places)
             plain = lookup.of(weight)
         elif _is_any_outside(ids, weight):
             return None
         starts = torch.from_numpy(bounds[:-1])
         return functional.embedding_bag(ids.ravel(), plain, starts, mode=mode, per_sample_weights=factors)
-    groups = get_engine().group_ids(ids.numpy().ravel())
+    groups = get_engine().group_ids(array.ravel())
     lookup.ids, lookup.is_merged = torch.from_numpy(groups.distinct), True
     _limit_norms(weight, lookup.ids, bags.max_norm, bags.norm_type)
     return pool_rows(lookup.of(weight), groups, bounds, factors, mode, padding_idx)
