@@ -36,7 +36,7 @@ _EXTRAS = {
     "keras": ("keras", "gradquorum.keras"),
     "ray": ("ray", "gradquorum.ray"),
 }
-"""Maps each pip extra, as in ``gradquorum[torch]``, to its package and the gradquorum module that needs the package."""
+"""Maps each pip extra, such as ``torch``, to its package and the gradquorum module that needs the package."""
 
 
 @click.command(short_help="Check that this installation works.")

@@ -50,7 +50,9 @@ _FINAL_MESSAGES = {
     NO_TABLE: "{}",
     STEPPED: "gradquorum: no table was sped up, and the processes that trained exited without a report; print "
     "gradquorum.torch.explain() there",
-    OTHER_PYTHON: "gradquorum: no table was sped up: PyTorch ran in another Python, {}; install gradquorum there",
+    OTHER_PYTHON: (
+        "gradquorum: no table was sped up: PyTorch ran in another Python, {}; install gradquorum there from a clone"
+    ),
     USES_RAY: _NO_STEP + "; on a Ray cluster that is already running, call gradquorum.torch.enable() in the training "
     "function",
     ENABLED: _NO_STEP,

@@ -181,7 +181,8 @@ class Decoder:
             raise
         except (KeyError, TypeError, ValueError) as error:
             raise InvalidArgumentError(
-                f"{self._folder}: cannot decode a value in the checkpoint ({error!r}); upgrade gradquorum and PyTorch"
+                f"{self._folder}: cannot decode a value in the checkpoint ({error!r}); "
+                "upgrade gradquorum from a clone, and upgrade PyTorch"
             ) from error
 
     def _array(self, name: str) -> NDArray[Any]:

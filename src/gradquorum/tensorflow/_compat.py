@@ -57,8 +57,8 @@ class Feature:
     def why_unavailable(self) -> str:
         missing = ", ".join(f"tf.{path.replace(':', '.').strip('.')}" for path, has in self.names.items() if not has)
         return (
-            f"TensorFlow {tf.__version__} lacks {missing}, so {self._consequence}; upgrade gradquorum, or install an "
-            "earlier TensorFlow"
+            f"TensorFlow {tf.__version__} lacks {missing}, so {self._consequence}; "
+            "upgrade gradquorum from a clone, or install an earlier TensorFlow"
         )
 
     def check(self) -> bool:

@@ -27,8 +27,8 @@ Hook = Callable[..., object]
 
 def _missing(name: str, needed_by: str) -> ImportError:
     return ImportError(
-        f"{needed_by}: PyTorch {torch.__version__} lacks the required {name}; upgrade gradquorum, or install an "
-        "earlier PyTorch"
+        f"{needed_by}: PyTorch {torch.__version__} lacks the required {name}; upgrade gradquorum from a clone, or "
+        "install an earlier PyTorch"
     )
 
 

@@ -54,7 +54,7 @@ def why_unavailable() -> str | None:
     try:
         torch = importlib.import_module("torch")
     except ImportError:
-        return "PyTorch is not installed; install it with: pip install 'gradquorum[torch]'"
+        return "PyTorch is not installed; install it with: pip install torch"
     if not is_simulated and not torch.cuda.is_available():
         return f"PyTorch {torch.__version__} finds no GPU; check nvidia-smi, and that PyTorch was built with CUDA"
     try:

@@ -115,7 +115,10 @@ def _enable_keras(package: str) -> str:
         )
     switch = _import("keras.switch")
     if switch is None:
-        return f"no table was sped up: Keras ran in another Python, {sys.executable}; install gradquorum there"
+        return (
+            f"no table was sped up: Keras ran in another Python, {sys.executable}; "
+            "install gradquorum there from a clone"
+        )
     switch.enable()
     return "no process has reported a step of Keras 3's optimizers; a killed process writes no report"
 

@@ -26,8 +26,8 @@ def _missing(name: str, needed_by: str) -> ImportError:
     import ray
 
     return ImportError(
-        f"{needed_by}: Ray {ray.__version__} does not have {name}; upgrade gradquorum, or install an earlier "
-        "version of Ray"
+        f"{needed_by}: Ray {ray.__version__} does not have {name}; upgrade gradquorum from a clone, or install an "
+        "earlier version of Ray"
     )
 
 
