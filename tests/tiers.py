@@ -35,7 +35,7 @@ QUICK_TORCH_FILES = {
     TORCH_FOLDER / "optim/test_adam.py",
     TORCH_FOLDER / "optim/test_optim.py",
     TORCH_FOLDER / "test_checkpoints.py",
-    TORCH_FOLDER / "test_readme.py",
+    TORCH_FOLDER / "test_documented_import.py",
     TORCH_FOLDER / "weights/test_same_results.py",
 }
 """The PyTorch tests in the quick tier. They cover the README's features, and take about a minute on two cores.

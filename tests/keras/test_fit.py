@@ -27,13 +27,12 @@ def test_fit_matches_keras(name, kernels):
     assert_close(*both(lambda module: state_of(fit(make_model(getattr(module, name)(0.01)), 50))))
 
 
-@pytest.mark.parametrize("diff", [manual.block("keras-import"), manual.block("readme-keras")], ids=["manual", "readme"])
-def test_documented_import_replaces_keras_optimizers(diff):
+def test_documented_import_replaces_keras_optimizers():
     found = []
-    for code in manual.sides_of(diff):
-        names = {"model": make_model(), "keras": keras}
+    for code in manual.sides_of(manual.block("keras-import")):
+        names = {"model": make_model()}
         exec(code, names)
-        found.append(type(names.get("optimizer") or names["model"].optimizer))
+        found.append(type(names["model"].optimizer))
     assert found == [keras.optimizers.Adam, optimizers.Adam]
 
 

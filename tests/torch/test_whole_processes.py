@@ -46,7 +46,7 @@ RAY_STARTING = re.compile(r"(?m)^.* (authentication_token_\w+\.(py|cc):\d+|-- St
 LINUX = pytest.mark.linux
 
 PROGRAMS = [
-    pytest.param([TABLE, sides_of(block("readme-import"))[1], TRAIN], id="sparsified, as in the README"),
+    pytest.param([TABLE, sides_of(block("optimizers-import"))[1], TRAIN], id="sparsified, as in the manual"),
     pytest.param(
         ["model = gq.torch.sparsify(gq.torch.StackedEmbedding([9, 99_999], 4))", ADAM, TRAIN, KEEP, TRAIN], id="stacked"
     ),

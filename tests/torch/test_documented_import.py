@@ -1,4 +1,4 @@
-"""The code change that the README shows works as described, also in a pool."""
+"""The code change that docs/optimizers.md shows works as described, also in a pool."""
 
 import pytest
 
@@ -46,8 +46,8 @@ def trained(optimizer_code, loop_code, batch_size):
     return names
 
 
-def test_readme_change_gives_the_same_model_with_deferred_updates():
-    their_optimizer, our_optimizer = sides_of(block("readme-import"))
+def test_documented_change_gives_the_same_model_with_deferred_updates():
+    their_optimizer, our_optimizer = sides_of(block("optimizers-import"))
     ours = trained(our_optimizer, LOOP, 16)  # Updates stay deferred only while the optimizer is alive.
     before, after = trained(their_optimizer, LOOP, 16)["model"], ours["model"]
     assert is_deferring(after.user.weight) and is_deferring(after.item.weight)
@@ -55,8 +55,8 @@ def test_readme_change_gives_the_same_model_with_deferred_updates():
 
 
 @pytest.mark.linux
-def test_readme_change_gives_the_same_model_in_a_pool():
-    their_optimizer, our_optimizer = sides_of(block("readme-import"))
+def test_documented_change_gives_the_same_model_in_a_pool():
+    their_optimizer, our_optimizer = sides_of(block("optimizers-import"))
     before, after = trained(their_optimizer, LOOP, 16), trained(our_optimizer, POOL, 8)
     assert (type(before["optimizer"]), type(after["optimizer"])) == (torch.optim.AdamW, gq.torch.optim.AdamW)
     assert after["pool"].step == 4
