@@ -60,7 +60,7 @@ class Server(AbstractServer):
     until the server closes.
 
     An accumulator without a `shared_name` can be reached only through the handle that created it and pickled copies of
-    that handle. The names of accumulators and workers are limited to 256 KiB, and a group is limited to 4096 tensors.
+    that handle. A name is limited to 65,535 characters, and a group is limited to 4096 tensors.
 
     Args:
         address: the path of the Unix socket. Its folder is created with mode 0700 if necessary, and files left by a
