@@ -1,13 +1,16 @@
 """Typed usage with the tensors and dtypes of frameworks, checked by mypy --strict."""
 
 from collections.abc import Callable
-from typing import Any, NamedTuple, assert_type
+from typing import Any, NamedTuple, TypeVar, assert_type
 
+import jax
 import jax.numpy as jnp
 import torch
 from jax.experimental.sparse import BCOO
 
 import gradquorum as gq
+
+R = TypeVar("R")
 
 weight = torch.zeros(5, 2)
 acc = gq.SparseConditionalAccumulator(weight.dtype, weight.shape, accumulate_dtype=torch.float64)
@@ -56,3 +59,25 @@ def with_optax(inner: Transformation) -> None:
 gq.jax.apply_grad(acc, gq.jax.as_bcoo([0], table[:1], 5), local_step=jnp.array(0))
 gq.jax.apply_grad(group, {"weight": (jnp.array([0]), table[:1])})
 gq.jax.take_grad(group, 1, size={"weight": 4}, timeout=1)
+
+dense = gq.ConditionalAccumulator("float32", (2,))
+assert_type(gq.jax.take_grad(acc, 1, size=4), tuple[jax.Array, jax.Array])
+assert_type(gq.jax.take_grad(dense, 1), jax.Array)
+assert_type(gq.jax.take_grad(group, 1), dict[str, Any])
+assert_type(gq.jax.take_grad(gq.attach("emb"), 1), Any)
+assert_type(gq.jax.take_bcoo(acc, 1), BCOO)
+assert_type(gq.jax.take_bcoo(dense, 1), jax.Array)
+assert_type(gq.jax.take_bcoo(group, 1), dict[str, Any])
+assert_type(gq.jax.take_bcoo(gq.attach("emb"), 1), Any)
+
+
+def of_any_kind(loose: gq.ConditionalAccumulatorBase[Any], generic: gq.ConditionalAccumulatorBase[R]) -> None:
+    assert_type(gq.jax.take_grad(loose, 1), Any)
+    assert_type(gq.jax.take_bcoo(loose, 1), Any)
+    jax.tree.leaves(gq.jax.take_grad(generic, 1))
+
+
+def with_pytrees(steps: gq.jax.MultiSteps, tree: dict[str, jax.Array]) -> None:
+    updates, state = steps.update(tree, steps.init(tree), tree)
+    updates, state = steps.flush(state, tree)
+    gq.jax.apply_updates(tree, updates)["table"].block_until_ready()

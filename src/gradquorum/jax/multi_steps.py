@@ -129,7 +129,7 @@ class MultiSteps:
         self._on_nonfinite = on_nonfinite
         self._make_group([Leaf("", (1,), np.dtype(np.float32), sparse=False)]).close()  # This validates the options.
 
-    def init(self, params: Any) -> MultiStepsState:
+    def init(self, params: object) -> MultiStepsState:
         """Return the initial state.
 
         Do not call this in a compiled function, because all its runs would share one gradient buffer. It does work
@@ -149,7 +149,7 @@ class MultiSteps:
         return MultiStepsState(one, two, three, self._inner.init(params), Window(params))
 
     def update(
-        self, updates: Any, state: MultiStepsState, params: Any = None, **extra: object
+        self, updates: object, state: MultiStepsState, params: object = None, **extra: object
     ) -> tuple[Any, MultiStepsState]:
         """Accumulate a gradient. After every `steps` gradients, run the inner transformation on the merged gradient.
 
@@ -189,7 +189,7 @@ class MultiSteps:
         zeros, state = self._advance(False, [zero_gradient(leaf, 0) for leaf in layout], form, state, params, extra)
         return zeros, _as_newest(state)
 
-    def flush(self, state: MultiStepsState, params: Any = None, **extra: object) -> tuple[Any, MultiStepsState]:
+    def flush(self, state: MultiStepsState, params: object = None, **extra: object) -> tuple[Any, MultiStepsState]:
         """Run the inner transformation now on the gradients that have been accumulated so far.
 
         ``"MEAN_BY_COUNT"`` divides by the actual number of gradients, not by `steps`. This method waits for the

@@ -213,7 +213,7 @@ def _dense(leaf: Leaf, rows: Any, ids: Any) -> Any:
     return rows if ids is None else _with_rows(jnp.zeros(leaf.shape, leaf.dtype), ids, rows)
 
 
-def apply_updates(params: Any, updates: Any) -> Any:
+def apply_updates(params: object, updates: object) -> Any:
     """Return the parameters with the updates added, like `optax.apply_updates` but also for sparse (BCOO) updates.
 
     Rows whose ids are out of range are ignored. This includes negative ids, which do not wrap around. If an update is
@@ -234,4 +234,4 @@ def apply_updates(params: Any, updates: Any) -> Any:
         ids = updates.indices[:, 0].astype(id_dtype())
         ids = jnp.where(ids < 0, jnp.iinfo(ids.dtype).max, ids)  # JAX would wrap negative ids around.
         return table.at[ids].add(updates.data.astype(table.dtype), mode="drop")
-    return jnp.asarray(params + updates).astype(jnp.asarray(params).dtype)
+    return jnp.asarray(params + updates).astype(jnp.asarray(params).dtype)  # type: ignore[operator] # Both are leaves.
