@@ -58,9 +58,10 @@ def tensor_outside(model):
     return lambda model, loss: total.add_(loss.item()), "total"
 
 
-def meter_on_the_model(model):
-    model[1].meter = Meter()
-    return lambda model, loss: model[1].meter.update(loss), "m.1.meter.total"
+def meter_in_a_helper(model):
+    model[1].helper = Meter()
+    model[1].helper.meter = Meter()
+    return lambda model, loss: model[1].helper.meter.update(loss), "m.1.helper.meter.total"
 
 
 def meters_in_a_dict(model):
@@ -80,7 +81,7 @@ def metric_outside(model):
 
 
 @pytest.mark.parametrize(
-    "make", [meter_outside, tensor_outside, meter_on_the_model, meters_in_a_dict, list_in_a_hook, metric_outside]
+    "make", [meter_outside, tensor_outside, meter_in_a_helper, meters_in_a_dict, list_in_a_hook, metric_outside]
 )
 def test_write_that_the_chief_would_miss_raises_and_leaves_the_model_unchanged(pool, make):
     def loss_of(model, ids):

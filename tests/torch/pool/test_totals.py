@@ -2,6 +2,7 @@
 
 import collections
 import copy
+import time
 import types
 
 import numpy as np
@@ -215,3 +216,128 @@ def test_metric_on_the_model_raises_if_it_would_miss_batches():
     ):
         list(pool.backward(loss_of, BATCHES[:4]))
     assert len(model.auc.preds) == 4
+
+
+def test_list_of_ids_that_the_loss_reads_is_a_memory_bank():
+    def loss_of(model, ids):
+        model.kept.extend(ids.tolist())
+        return model(torch.tensor(model.kept[-12:]))[0].square().mean()
+
+    with gq.torch.WorkerPool(model := make_model([]), 0, batches_per_step=2) as pool:
+        list(pool.backward(loss_of, BATCHES))
+    assert model.kept == torch.cat(BATCHES[::2]).tolist()
+
+
+def test_list_of_ids_that_the_loss_ignores_raises():
+    def loss_of(model, ids):
+        model.kept.extend(ids.tolist())
+        return model(ids).square().mean()
+
+    with (
+        gq.torch.WorkerPool(make_model([]), 0, batches_per_step=2) as pool,
+        pytest.raises(gq.InvalidArgumentError, match="adds to kept, a running total"),
+    ):
+        list(pool.backward(loss_of, BATCHES[:8]))
+
+
+class Average:
+    def __init__(self):
+        self.mean, self.count, self.rows = None, 0, {"mean": torch.zeros(4)}
+
+    def __call__(self, ids):
+        self.mean = float(ids[0]) if self.mean is None else 0.9 * self.mean + 0.1 * float(ids[0])
+        self.count += 1
+        return self.mean + self.count + self.rows["mean"].lerp_(ids.float(), 0.1).sum().item()
+
+
+class Queue:
+    def __init__(self):
+        self.ids, self.position = torch.zeros(32), 0
+
+    def __call__(self, ids):
+        self.ids[self.position : self.position + 4] = ids
+        self.position = (self.position + 4) % 32
+        return self.ids.sum().item()
+
+
+class Timer:
+    def __call__(self, ids):
+        self.started = time.perf_counter()
+        return 1.0
+
+
+class Noise:
+    generator = None
+
+    def __call__(self, ids):
+        self.generator = self.generator or np.random.default_rng(0)
+        return self.generator.random()
+
+
+def outputs_with(helper, num_workers, body=lambda model, number: None):
+    def loss_of(model, ids):
+        return model(ids).sum(), model.kept(ids)
+
+    outputs = []
+    with gq.torch.WorkerPool(model := make_model(helper), num_workers, batches_per_step=4, seed=0) as pool:
+        for step in pool.backward(loss_of, BATCHES):
+            outputs += step.outputs
+            body(model, step.number)
+    return outputs
+
+
+@pytest.mark.parametrize(
+    ("kind", "num_workers", "change"),
+    [(Average, 0, None), (Queue, 0, None), (Timer, 0, None), (Average, 0, "reset"), (Average, 2, "replace")],
+)
+def test_helper_on_the_model_keeps_the_first_batch_of_each_step(kind, num_workers, change):
+    def body(model, number):
+        if change == "reset" and number % 3 == 1:
+            model.kept.__init__()
+        if change == "replace" and number == 4:
+            model.kept = kind()
+
+    plain, expected = types.SimpleNamespace(kept=kind()), []
+    for number in range(10):
+        first, *others = BATCHES[4 * number : 4 * number + 4]
+        later = [copy.deepcopy(plain.kept)(ids) for ids in others]
+        expected += [plain.kept(first), *later]
+        body(plain, number)
+    assert outputs_with(kind(), num_workers, body) == expected
+
+
+def test_generator_that_a_helper_creates_is_seeded_for_each_later_batch():
+    outputs = outputs_with(Noise(), 0)
+    assert len(set(outputs[4:])) == 36
+    assert outputs == outputs_with(Noise(), 2)
+
+
+class Meter:
+    def __init__(self):
+        self.last, self.total, self.count = 0.0, 0.0, 0
+
+    def __call__(self, ids):
+        self.last = 100 / (1 + float(ids[0]))
+        self.total += self.last
+        self.count += 1
+
+
+class Stopwatch:
+    total = 0.0
+
+    def __call__(self, ids):
+        self.total += time.perf_counter() % 0.01
+
+
+@pytest.mark.parametrize("num_workers", [0, 2])
+@pytest.mark.parametrize("kind", [Meter, Stopwatch])
+def test_meter_on_the_model_raises_and_the_failed_step_changes_nothing(kind, num_workers):
+    model = make_model(None)
+    model[1].meter = kind()
+    with (
+        gq.torch.WorkerPool(model, num_workers, batches_per_step=2) as pool,
+        pytest.raises(gq.InvalidArgumentError, match=r"adds to 1\.meter\.total, .*`return loss, extra`"),
+    ):
+        for _ in pool.backward(lambda model, ids: (model(ids).sum(), model[1].meter(ids)), BATCHES):
+            before = copy.deepcopy((vars(model[1].meter), model.state_dict()))
+    torch.testing.assert_close((vars(model[1].meter), model.state_dict()), before, rtol=0, atol=0)

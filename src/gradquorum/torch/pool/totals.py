@@ -6,7 +6,8 @@ values alone cannot tell, so the chief *rehearses* one step: it adds an offset t
 and discards the gradients. The value is a total if it keeps the whole offset, grows, and no array, such as a
 memory bank, depends on it.
 
-A value that grows by 1 counts steps, as under `DistributedDataParallel`. A list is a total if it collects numbers.
+A value that grows by 1 counts steps, as under `DistributedDataParallel`. A list that collects numbers is rehearsed
+empty. It is a memory bank if the loss then differs, and otherwise a total.
 """
 
 from __future__ import annotations
@@ -15,12 +16,13 @@ import collections
 import copy
 import math
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import cast
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch import Tensor, nn
+from torch import Tensor
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch.pool.anatomy import is_record
@@ -28,11 +30,14 @@ from gradquorum.torch.pool.state import Change, Key, ModelState
 
 _RISES = 2
 """Rehearse a value once it has grown in this many steps in a row."""
-_LIST_RISES = 4
-"""Reject a list once it has gained numbers in this many steps in a row."""
+_LIST_RISES = 3
+"""Rehearse a list once it has gained numbers in this many steps in a row."""
+_FLOAT_OFFSET = 1 << 16
+"""The least offset for a float. The tolerance then covers the noise in a sum of measured times."""
 _TOLERANCE = 2e-6
 """The share of the offset that rounding may change. A moving average with a decay of 0.99999 loses five times that."""
 CURE = "Write `return loss, extra` in loss_of, and update it in the loop's body: `for extra in step.outputs: ...`"
+_FOR_A_LIST = ". For a memory bank or a window of recent values, use collections.deque(maxlen=...)"
 
 
 class Totals:
@@ -41,12 +46,13 @@ class Totals:
     def __init__(self) -> None:
         self._rises = collections.Counter[str]()
         self._decided: set[str] = set()
-        self._suspects: dict[str, int] = {}
-        """The number of elements of each value that awaits its rehearsal, by name."""
+        self._suspects: dict[str, tuple[Key, int]] = {}
+        """The key and the size of each value that awaits its rehearsal, by name. A list's size is 0."""
         self._shifted: Key | None = None
         self._offset = 0
-        self.rehearsed: Mapping[Key, Change] | None = None
-        """The changes that the first batch has made in the current step's rehearsal, unless that has failed."""
+        """What the rehearsal has added, or 0 if it has emptied a list."""
+        self.rehearsed: tuple[Mapping[Key, Change], float] | None = None
+        """The changes and the loss of the first batch in the current step's rehearsal, unless that has failed."""
 
     @property
     def has_suspects(self) -> bool:
@@ -54,37 +60,51 @@ class Totals:
         return bool(self._suspects)
 
     def next_rehearsal(self, state: ModelState) -> tuple[Key, object] | None:
-        """Return the entry to rehearse and its shifted value, or None if the suspect is no longer a number."""
-        name = min(self._suspects, key=self._suspects.__getitem__)  # A count is the likeliest total.
-        del self._suspects[name]
-        for key in state.values():
-            if state.name_of(key) == name and _amount(value := state.get(key)) is not None:
-                self._shifted = key
-                largest = max((float(np.abs(one).max(initial=0)) for one in _arrays_in(value)), default=0)
-                self._offset = math.ceil(largest) + 1  # The size of a ring buffer may divide the count itself.
-                return key, _plus(value, self._offset)
-        return None
+        """Return the entry to rehearse and its value for that, or None if the suspect has become something else."""
+        name = min(self._suspects, key=lambda one: self._suspects[one][1])  # A count is the likeliest total.
+        key, size = self._suspects.pop(name)
+        if key._replace(field="") not in state.values() or state.name_of(key) != name:
+            self._decided.discard(name)  # The model's structure has changed, so start again.
+            self._rises[name] = 0
+            return None
+        value = state.get(key)
+        if not size:
+            emptied = _without_numbers(value)
+            if not _has_gained_a_number(emptied, value):  # The loop's body has emptied the list, so start again.
+                self._decided.discard(name)
+                return None
+            self._shifted, self._offset = key, 0
+            return key, emptied
+        if _amount(value) is None:
+            return None
+        largest = max((float(np.abs(one).max(initial=0)) for one in _arrays_in(value)), default=0)
+        self._shifted = key
+        self._offset = math.ceil(largest) + 1  # The size of a ring buffer may divide the count itself.
+        if type(value) is float:
+            self._offset += _FLOAT_OFFSET
+        return key, _plus(value, self._offset)
 
-    def check(self, state: ModelState, changes: Mapping[Key, Change]) -> None:
+    def check(self, state: ModelState, changes: Mapping[Key, Change], loss: float) -> None:
         """Raise if `changes`, which a step's first batch made and `state` does not have yet, add to a running total."""
         shifted, self._shifted = self._shifted, None
         for key, change in changes.items():
             name = state.name_of(key)
-            module = state.module_of(key)
-            if _is_metric(module):
+            owner = state.owner_of(key)
+            if _is_metric(owner):
                 raise _total_error(name.rpartition(".")[0])
-            if key == shifted and self._is_total(key, state, changes):
-                self._suspects[name] = 0  # A loop that tries again must get the same error.
-                raise _total_error(name)
-            if name not in self._decided and not _keeps_averages(module):
-                self._record(name, state.get(key), change.value)
+            if key == shifted and self._is_total(key, state, changes, loss):
+                self._suspects[name] = key, min(self._offset, 1)  # A loop that tries again must get the same error.
+                raise _total_error(name, "" if self._offset else _FOR_A_LIST)
+            if name not in self._decided and not _keeps_averages(owner):
+                self._record(key, name, state.get(key), change.value)
 
-    def _record(self, name: str, old: object, new: object) -> None:
+    def _record(self, key: Key, name: str, old: object, new: object) -> None:
         """Count a rise. Stop watching a number that falls."""
-        if _has_gained_a_number(_fields_or_self(old), _fields_or_self(new)):
+        if _has_gained_a_number(old, new):
             self._rises[name] += 1
             if self._rises[name] >= _LIST_RISES:
-                raise _total_error(name, ". For a window of recent values, use collections.deque(maxlen=...)")
+                self._decided.add(name)
+                self._suspects[name] = key, 0
             return
         before = _amount(old)
         after = _amount(new)
@@ -96,20 +116,23 @@ class Totals:
             self._rises[name] += 1
             if self._rises[name] == _RISES:
                 self._decided.add(name)
-                self._suspects[name] = _size(new)
+                self._suspects[name] = key, _size(new)
 
-    def _is_total(self, key: Key, state: ModelState, changes: Mapping[Key, Change]) -> bool:
+    def _is_total(self, key: Key, state: ModelState, changes: Mapping[Key, Change], loss: float) -> bool:
         """Return whether the entry `key` has grown and kept the rehearsal's offset, and no array depends on it."""
-        value = changes[key].value
-        if self.rehearsed is None or _differs_by(value, state.get(key), 0):
+        if self.rehearsed is None:
+            return False
+        rehearsed, rehearsed_loss = self.rehearsed
+        if not self._offset:
+            return loss == rehearsed_loss
+        if _differs_by(changes[key].value, state.get(key), 0):
             return False
         offsets = {
             other: 0
             for other, change in changes.items()
-            if _size(change.value) > 1 and not _keeps_averages(state.module_of(other))
+            if _size(change.value) > 1 and not _keeps_averages(state.owner_of(other))
         }
         offsets[key] = self._offset
-        rehearsed = self.rehearsed
         return all(
             one in rehearsed and _differs_by(rehearsed[one].value, changes[one].value, offset)
             for one, offset in offsets.items()
@@ -123,14 +146,14 @@ def _total_error(name: str, advice: str = "") -> InvalidArgumentError:
     )
 
 
-def _is_metric(module: nn.Module) -> bool:
-    """Return whether a module is a torchmetrics `Metric`, whose state always accumulates."""
-    return isinstance(module, getattr(sys.modules.get("torchmetrics"), "Metric", ()))
+def _is_metric(owner: object) -> bool:
+    """Return whether an entry's owner is a torchmetrics `Metric`, whose state always accumulates."""
+    return isinstance(owner, getattr(sys.modules.get("torchmetrics"), "Metric", ()))
 
 
-def _keeps_averages(module: nn.Module) -> bool:
-    """Return whether a module has a momentum, like `BatchNorm`. Its moving averages do not need every batch."""
-    return "momentum" in vars(module)
+def _keeps_averages(owner: object) -> bool:
+    """Return whether an entry's owner has a momentum, like `BatchNorm`. Moving averages do not need every batch."""
+    return "momentum" in getattr(owner, "__dict__", ())
 
 
 def _is_numeric(value: object) -> bool:
@@ -144,7 +167,8 @@ def _is_numeric(value: object) -> bool:
 
 
 def _has_gained_a_number(old: object, new: object) -> bool:
-    """Return whether a list has grown by single numbers, such as losses. A memory bank gains rows instead."""
+    """Return whether a list has grown by single numbers, such as losses or ids."""
+    old, new = _fields_or_self(old), _fields_or_self(new)
     if isinstance(old, dict) and isinstance(new, dict):
         return any(_has_gained_a_number(old.get(name), items) for name, items in new.items())
     if not isinstance(old, list | collections.deque) or not isinstance(new, list | collections.deque):
@@ -152,6 +176,11 @@ def _has_gained_a_number(old: object, new: object) -> bool:
     if len(new) <= len(old) or getattr(new, "maxlen", None):  # A bounded window is a moving average.
         return False
     return {array.size for array in _arrays_in(new[-1])} == {1}
+
+
+def _without_numbers(value: object) -> object:
+    """Return a copy of a value in which the lists of single numbers are empty."""
+    return _mapped(value, lambda one: type(one)() if _has_gained_a_number([], one) else one)
 
 
 def _fields_or_self(value: object) -> object:
@@ -189,18 +218,17 @@ def _amount(value: object) -> float | None:
 
 def _plus(value: object, offset: int) -> object:
     """Return a copy of a value that has an `_amount`, with `offset` added to each number."""
-    if is_record(value):
-        record = copy.copy(value)
-        vars(record).update({name: _plus(item, offset) for name, item in vars(value).items()})
-        return record
-    if isinstance(value, dict):
-        result = copy.copy(value)
-        for name, item in value.items():
-            result[name] = _plus(item, offset)
-        return result
-    if isinstance(value, Tensor):
-        return value.detach() + offset
-    return value + offset  # type: ignore[operator]
+    return _mapped(value, lambda one: (one.detach() if isinstance(one, Tensor) else one) + offset)  # type: ignore[operator]
+
+
+def _mapped(value: object, function: Callable[[object], object]) -> object:
+    """Apply a function to a value, or to the items in a copy of a record or a dict."""
+    if not isinstance(items := _fields_or_self(value), dict):
+        return function(value)
+    result = copy.copy(value)
+    for name, item in items.items():
+        cast(dict[object, object], _fields_or_self(result))[name] = _mapped(item, function)
+    return result
 
 
 def _differs_by(shifted: object, value: object, offset: int) -> bool:
