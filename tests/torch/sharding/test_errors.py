@@ -3,6 +3,7 @@
 import copy
 import datetime
 import pickle
+import tempfile
 import threading
 from unittest import mock
 
@@ -279,3 +280,19 @@ def test_saved_tensors_that_training_has_made_inconsistent_raise():
     for name, tensor in zip(["table.weight", "bag.weight"], kept, strict=False):
         with rejects(f"outdated copy of {name}"):
             tensor.sum()
+
+
+@on_ranks
+def test_views_of_saved_tensors_raise_and_a_failed_save_leaves_the_earlier_file():
+    wrapper = wrap()
+    with wrapper.gathered():
+        kept = wrapper.state_dict()
+        rows = next(iter(kept.values())).data[1:]
+    with tempfile.NamedTemporaryFile() as file:
+        torch.save(kept, file.name)
+        train(wrapper, gqt.optim.SGD(wrapper.parameters()))
+        with rejects("outdated copy of table.weight"):
+            torch.save(kept, file.name)
+        assert torch.load(file.name).keys() == kept.keys()
+    with pytest.raises(RuntimeError, match=r"view of an outdated copy of table\.weight"):
+        rows.sum()

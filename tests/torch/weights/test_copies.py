@@ -192,6 +192,42 @@ def test_detached_tensors_expire_without_a_search_of_the_heap():
     keeping.assert_same(keeping.saved(kept), model.state_dict())
 
 
+VIEWS = {"data": lambda rows: rows.data, "slice": lambda rows: rows[1:], "view of a view": lambda rows: rows.T[0].data}
+
+
+@pytest.mark.parametrize("view", VIEWS)
+@pytest.mark.parametrize("keeps_entry", [False, True])
+def test_view_of_an_entry_raises_once_the_table_has_changed(view, keeps_entry):
+    model, step = start()
+    state = model.state_dict()
+    expected = state["0.weight"].clone()
+    kept = VIEWS[view](state["0.weight"])
+    assert kept.equal(VIEWS[view](expected))
+    if not keeps_entry:
+        del state
+    with mock.patch.object(gc, "get_objects", wraps=gc.get_objects) as search:
+        step()
+    search.assert_not_called()
+    for use in kept.sum, kept.clone, kept.numpy, kept.tolist, kept.zero_:
+        with pytest.raises(RuntimeError, match=r"view of an outdated copy .* copy\.deepcopy"):
+            use()
+    if keeps_entry:
+        keeping.assert_same(keeping.saved(state), model.state_dict())
+        with ThreadPoolExecutor(1) as thread:
+            assert thread.submit(state["0.weight"].clone).result().equal(expected)
+
+
+def test_failed_save_of_views_leaves_the_earlier_file(tmp_path):
+    model, step = start()
+    kept = {"model": {key: value.data for key, value in model.state_dict().items()}}
+    torch.save(kept, path := tmp_path / "model.pt")
+    before = path.read_bytes()
+    step()
+    with pytest.raises(RuntimeError, match="outdated copy"):
+        torch.save(kept, path)
+    assert path.read_bytes() == before
+
+
 def start_adagrad():
     model = keeping.make_model("keyed")
     optimizer = gqt.optim.Adagrad(model.parameters(), 0.1)

@@ -72,6 +72,20 @@ def test_state_dict_raises_once_the_shards_have_changed_the_table(kind, tmp_path
         keeping.assert_same(kept, model.state_dict())
 
 
+@pytest.mark.parametrize("kind", KINDS)
+def test_failed_save_leaves_the_earlier_file(kind, tmp_path):
+    model = keeping.make_model(kind)
+    kept = model.state_dict()
+    torch.save(kept, path := tmp_path / "model.pt")
+    before = path.read_bytes()
+    pool, step = start(model)
+    with pool:
+        step(keeping.IDS)
+        with pytest.raises(gq.InvalidArgumentError, match="outdated copy"):
+            torch.save(kept, path)
+    assert path.read_bytes() == before
+
+
 @pytest.mark.parametrize("keeps_state_dict", [False, True])
 def test_pretrained_vectors_stay_the_programs_own(keeps_state_dict):
     vectors = torch.randn(keeping.ROWS, 3)
