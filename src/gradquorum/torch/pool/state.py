@@ -89,7 +89,7 @@ class ModelState(ABC):
             attributes = vars(module)
             for name in attributes.keys() - _OF_EVERY_MODULE:
                 yield (key := _new_key((number, False, name, ""))), (value := attributes[name])
-                if with_fields and is_helper_class(type(value)):
+                if with_fields and is_helper_class(type(value)):  # type: ignore[arg-type]
                     yield from _fields(key, value)
             for name, value in _compat.own_buffers(module).items():
                 yield _new_key((number, True, name, "")), value
@@ -233,7 +233,7 @@ class WorkerState(ModelState):
         super().accept(key)
         if self._helpers.pop(key, None) is not None:
             self._seen = {one: seen for one, seen in self._seen.items() if not (one.field and one[:3] == key[:3])}
-        if not (key.field or key.is_buffer) and is_helper_class(type(helper := self.get(key))):
+        if not (key.field or key.is_buffer) and is_helper_class(type(helper := self.get(key))):  # type: ignore[arg-type]
             self._helpers[key] = helper
             for field, _ in _fields(key, helper):
                 self.accept(field)

@@ -28,7 +28,7 @@ def find_views(tensors: Sequence[Tensor]) -> list[Tensor]:
             address, span = _span(thing)
             if any(span.start < one.stop and one.start < span.stop for one in spans.get(address, ())):
                 if type(thing) is View:  # The workers share only plain tensors.
-                    thing.__class__ = Tensor
+                    thing.__class__ = Tensor  # type: ignore[assignment]
                 views.append(thing)
     return views
 
