@@ -6,7 +6,6 @@ import gc
 import io
 import pickle
 
-import numpy as np
 import pytest
 
 torch = pytest.importorskip("torch")
@@ -53,57 +52,6 @@ def test_kept_handle_reads_current_rows(compare, handle, of):
         return read(kept)
 
     assert ("its exp_avg" if of == "moment" else "data_ptr()") in " ".join(str(gqt.explain()).split())
-
-
-WAYS = {
-    "data": lambda weight: weight.data.data_ptr(),
-    "detached": lambda weight: weight.detach().data_ptr(),
-    "flat": lambda weight: weight.view(-1).data_ptr(),
-    "row": lambda weight: weight[0].data_ptr(),
-    "chunk": lambda weight: weight.chunk(2)[0].data_ptr(),
-    "view of a view": lambda weight: weight.data.flatten()[:9].detach().data.data_ptr(),
-    "storage of a view": lambda weight: weight.T.untyped_storage().data_ptr(),
-    "array": lambda weight: weight.detach().numpy().ctypes.data,
-    "view of an array": lambda weight: np.asarray(weight.data[:4]).ravel().ctypes.data,
-}
-
-
-@pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize("is_current", [False, True])
-def test_address_of_a_view_or_an_array_reads_current_rows(compare, way, is_current):
-    @compare
-    def program(run):
-        run.train()
-        if is_current:
-            run.model.weight.sum()
-        address = WAYS[way](run.model.weight)
-        run.train(defers=False)
-        return read_address(address)
-
-
-def test_view_is_saved_and_copied_as_a_plain_tensor(compare):
-    @compare
-    def program(run):
-        run.train()
-        view, file = run.model.weight.data[:4], io.BytesIO()
-        torch.save(view, file)
-        assert type(torch.load(io.BytesIO(file.getvalue()), weights_only=True)) is torch.Tensor
-        assert type(copy.deepcopy(view)) is type(view + 1) is torch.Tensor and repr(view).startswith("tensor(")
-        assert type(torch.nn.Parameter(view)) is torch.nn.Parameter and type(view.numpy()) is np.ndarray
-        del view
-        run.train()
-        return run.model.weight
-
-
-@pytest.mark.linux
-def test_view_follows_the_table_into_a_pool():
-    table = gqt.sparsify(torch.nn.Embedding(512, 4), min_numel=1)
-    rows = table.weight.data[:2]
-    optimizer = gqt.optim.SGD(table.parameters(), 1)
-    with gqt.WorkerPool(table, 0) as pool:
-        for _ in pool.backward(lambda table, ids: table(ids).sum(), torch.tensor([[0], [1]])):
-            optimizer.step()
-        assert rows.equal(table.weight[:2])
 
 
 def test_address_still_reads_current_rows_after_a_save_and_a_collection(compare):

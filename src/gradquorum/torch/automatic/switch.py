@@ -182,8 +182,8 @@ def enable(*, defer: bool = True, quiet: bool = False) -> AbstractContextManager
     * While a table is being trained, its weight and its gradient are tensor subclasses, so `type(weight)` changes.
       So does the type of its tensor in a `state_dict` that you keep during training.
     * `enable` notices ``weight.data_ptr()``, and then keeps that table up to date. An address can show out-of-date
-      rows if you took it before `enable`, or from the storage or a view, such as ``weight.data``, of a table
-      that is not being trained.
+      rows if you took it before `enable`, or from another tensor, such as ``weight.data``, or from the storage
+      of a table that is not yet being trained.
     * `enable` patches `to_dlpack` in the globals of every module, which covers imports. If you stored that function
       elsewhere before calling `enable`, it can export out-of-date rows.
     * `torch.compile`, TorchScript or `disable` can raise while another thread uses a table. A second thread can also

@@ -148,7 +148,7 @@ class _Backup:
         if not has_plain_values(tensor):
             return
         memory = tensor.data
-        view = address_of(memory), memory.shape, memory.stride()
+        view = memory.data_ptr(), memory.shape, memory.stride()
         pieces = []
         if memory.numel() and view not in self._saved_views:
             self._saved_views.add(view)
@@ -157,7 +157,7 @@ class _Backup:
                 pieces.append((rows[at], self._write(bytes_of(rows[at]))))
 
         def restore() -> None:
-            if (address_of(tensor), tensor.shape) != (address_of(memory), memory.shape):
+            if (address_of(tensor), tensor.shape) != (memory.data_ptr(), memory.shape):
                 tensor.data = memory
             for piece, read in pieces:
                 old = read()

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import functools
 
-import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import Parameter
@@ -15,8 +14,7 @@ from torch.nn import Parameter
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.patches import SWAP_TENSORS, TO_DLPACK, Function, Patches
-from gradquorum.torch.weights.addresses import View, record_ctypes
-from gradquorum.torch.weights.base import memory_of, replaced
+from gradquorum.torch.weights.base import replaced
 from gradquorum.torch.weights.deferred import use_all_tables
 from gradquorum.torch.weights.gradients import TableGradient
 from gradquorum.torch.weights.kept import unwatch_kept_tensors
@@ -47,7 +45,6 @@ def patch_bypasses() -> None:
         patches.intercept(TO_DLPACK, torch.compiler.disable(_export, reason="to_dlpack reads the memory of a tensor"))
         patches.rebind(SWAP_TENSORS)  # See `swap_untracked`.
         patches.wrap(Parameter, "__new__", _make_parameter)
-        patches.wrap(type(np.empty(0).ctypes), "__init__", record_ctypes)
         patches.callback(_compat.watch_data_assignments(_before_assignment))
         _patches = patches.pop_all()
 
@@ -70,7 +67,6 @@ def _exclude_from_compiler() -> None:
     for kind, name in (
         (Watched, "__torch_function__"),
         (Watched, "__torch_dispatch__"),
-        (View, "__torch_function__"),
         (TableGradient, "__torch_dispatch__"),
     ):
         setattr(kind, name, classmethod(torch.compiler.disable(getattr(kind, name).__func__, reason=reason)))
@@ -89,8 +85,6 @@ def _make_parameter(original: Function, kind: type, data: object = None, require
     """Make `Parameter(data)` return a plain parameter if `data` is `Watched`. PyTorch would keep the subclass."""
     if isinstance(data, Watched):
         data = data.flushed_memory("Parameter")
-    elif type(data) is View:
-        data = memory_of(data)
     return original(kind, data, requires_grad)
 
 

@@ -53,11 +53,6 @@ def track(tensor: Tensor) -> Tensor:
     return tensor
 
 
-def is_tracked(tensor: Tensor) -> bool:
-    """Return whether a tensor is from a `state_dict`."""
-    return id(tensor) in _records
-
-
 def tracked(storage_id: int | None = None) -> list[tuple[Tensor, Record]]:
     """Return the recorded tensors of one storage, or of all storages."""
     found = []

@@ -9,7 +9,7 @@ import copy
 import operator
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from typing import Any, Self, SupportsIndex, TypeVar
+from typing import Any, Self, SupportsIndex
 
 import torch
 from torch import Tensor
@@ -20,7 +20,7 @@ from gradquorum.api.reattaching import register_reducer
 from gradquorum.torch import _compat
 from gradquorum.torch.kernels.choice import kernels_for, kernels_on
 from gradquorum.torch.kernels.interface import AbstractKernels
-from gradquorum.torch.weights.addresses import ADDRESSES, STORAGES, give_out, mark_views
+from gradquorum.torch.weights.addresses import ADDRESSES, STORAGES, give_out
 from gradquorum.torch.weights.base import (
     NEED_NO_VALUES,
     READ_MEMORY,
@@ -34,9 +34,7 @@ from gradquorum.torch.weights.base import (
 from gradquorum.torch.weights.deferred import DeferredUpdates, is_weight_of
 from gradquorum.torch.weights.reads import LOOKUP_COST, OPERATION_COST
 from gradquorum.torch.weights.row_lookups import LOOKUPS, written_ids
-from gradquorum.torch.weights.state_dicts import is_tracked, track
-
-T = TypeVar("T")
+from gradquorum.torch.weights.state_dicts import track, tracked
 
 _NEED_NO_FLUSH = NEED_NO_VALUES | {"stride", "storage_offset", "is_pinned", "is_neg", "is_conj", "new_empty_strided"}
 """The functions that use only a tensor's metadata."""
@@ -177,9 +175,8 @@ class Watched(Tensor):
                 return None
             if name in ADDRESSES or name in STORAGES:
                 # Savers such as safetensors read a `state_dict` through its addresses. The compiler reads no values.
-                is_for_saving = torch.compiler.is_compiling() or is_tracked(args[0])
+                is_for_saving = torch.compiler.is_compiling() or any(one is args[0] for one, _ in tracked())
                 return give_out(args[0].flushed_memory(name), name, is_for_saving=is_for_saving)
-            source = args[0] if args else None
             if name not in _MAY_DO_NOTHING:
                 _prepare_full_access(name, (*args, *kwargs.values()))
                 # Autocast would miss the parts of an operation such as `einsum`. In this mode, PyTorch takes it apart
@@ -187,10 +184,9 @@ class Watched(Tensor):
                 if torch.is_inference_mode_enabled() and written_by(name, args, kwargs) is None:
                     args, kwargs = replaced(Watched, memory_of, (args, kwargs))
             if name in READ_MEMORY and isinstance(args[0], Watched):
-                memory = args[0].memory().requires_grad_(args[0].requires_grad)
-                return _with_views(function(memory, *args[1:], **kwargs), source)
+                return function(args[0].memory().requires_grad_(args[0].requires_grad), *args[1:], **kwargs)
             if all(kind is Tensor or issubclass(kind, Watched) for kind in types):
-                return _with_views(function(*args, **kwargs), source)
+                return function(*args, **kwargs)
             # Let the other tensor subclass handle the call, as it would with a plain parameter.
             args, kwargs = replaced(Watched, lambda one: one.view_as(one), (args, kwargs))
         return function(*args, **kwargs)
@@ -277,17 +273,10 @@ def _prepare_full_access(name: str, arguments: Sequence[object]) -> None:
         watched[0].count_read(OPERATION_COST)  # Call this last, because it may make the tensor a plain parameter.
 
 
-def _with_views(result: T, source: object) -> T:
-    """Let the views in a result notice their addresses, unless they are a saver's, or a pool shares the table."""
-    if not isinstance(source, Watched) or is_tracked(source) or not source.deferred.is_private:
-        return result
-    return mark_views(result, source)
-
-
 def _alias(function: Callable[[Tensor], Tensor], source: Watched) -> Tensor:
     """Implement ``.data`` or ``detach()``.
 
-    If all rows are up to date, the result is a `View`. That tensor raises the memory's reference count, which
+    If all rows are up to date, the result is a plain tensor. That tensor raises the memory's reference count, which
     keeps optimizer steps from deferring updates. Otherwise the result is an `Alias`.
 
     A pool's workers and forked children always get an `Alias`. The optimizer runs in another process, so it would not
@@ -298,5 +287,5 @@ def _alias(function: Callable[[Tensor], Tensor], source: Watched) -> Tensor:
     with _compat.undispatched():
         memory = function(source)
     if deferred.table is None and deferred.owns_table:
-        return _with_views(memory, source)
+        return memory
     return Alias(memory, deferred)

@@ -9,7 +9,6 @@ import torch
 from torch import Tensor
 
 from gradquorum.torch import _compat
-from gradquorum.torch.weights.addresses import View
 from gradquorum.torch.weights.watched import Alias
 
 
@@ -24,11 +23,9 @@ def find_views(tensors: Sequence[Tensor]) -> list[Tensor]:
         spans.setdefault(address, []).append(span)
     views = []
     for thing in gc.get_objects():
-        if (type(thing) is Tensor or type(thing) is Alias or type(thing) is View) and _is_plain_memory(thing):
+        if (type(thing) is Tensor or type(thing) is Alias) and _is_plain_memory(thing):
             address, span = _span(thing)
             if any(span.start < one.stop and one.start < span.stop for one in spans.get(address, ())):
-                if type(thing) is View:  # The workers share only plain tensors.
-                    thing.__class__ = Tensor  # type: ignore[assignment]
                 views.append(thing)
     return views
 
