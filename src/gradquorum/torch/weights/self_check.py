@@ -41,7 +41,10 @@ def find_fault() -> str | None:
         cause = f"{type(error).__name__}: {error}"
     if cause is None:
         return None
-    return f"PyTorch {torch.__version__} fails our check ({cause}); upgrade gradquorum, or install an earlier PyTorch"
+    return (
+        f"PyTorch {torch.__version__} fails our check ({cause}); upgrade gradquorum from a clone, or install an "
+        "earlier PyTorch"
+    )
 
 
 def _first_wrong_assumption() -> str | None:
