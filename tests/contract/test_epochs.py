@@ -1,7 +1,9 @@
 """`SyncReplicas.rounds`, and how an epoch begins and ends."""
 
+import copy
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -227,13 +229,14 @@ def test_loop_with_a_count_does_not_wait_for_a_dead_worker(interrupted):
 @pytest.mark.parametrize("is_late", [False, True])
 def test_finished_worker_that_is_restarted_too_does_not_count_for_the_next_epoch(interrupted, is_late):
     sync = interrupted
+    started = copy.copy(sync)  # Another process gets such a copy when it starts.
     work(sync, 1, 1)
     if not is_late:
-        work(sync, 0, 1)
+        work(started, 0, 1)
     apply_and_leave(sync, 2)
     assert sync.run(None, timeout=TIMEOUT) == 1
     if is_late:
-        work(sync, 0, 1)
+        work(started, 0, 1)
     assert awaited_in(sync) == (0, 1, 2)
     work(sync, 0, 1)  # Its data may also have run out.
     apply_and_leave(sync, 1)
@@ -298,17 +301,63 @@ def test_death_does_not_make_a_repeat_of_a_worker_that_is_about_to_finish_its_se
         assert [sync.run(None, timeout=TIMEOUT) for _ in range(2)] == [0, 0]
 
 
-def test_timeout_explains_why_a_worker_without_batches_is_awaited_after_a_restart(interrupted):
+def test_timeout_explains_why_a_reused_thread_without_batches_is_awaited_after_a_restart(interrupted):
+    sync = interrupted
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(apply_and_leave, sync, 2).result()
+        assert sync.run(None, timeout=TIMEOUT) == 1
+        pool.submit(work, sync, 0, 1).result()
+        apply_and_leave(sync, 1)
+        apply_and_leave(sync, 2)
+        with pytest.raises(gq.DeadlineExceededError, match=r"twice at one position counts once.*start 0$"):
+            sync.run(None, timeout=0.05)
+        pool.submit(work, sync, 0, 1).result()
+    assert sync.run(None, timeout=TIMEOUT) == 0
+
+
+@pytest.mark.parametrize("in_thread", [False, True])
+def test_new_worker_without_batches_counts_for_the_epoch_after_a_restart(interrupted, run_thread, in_thread):
     sync = interrupted
     apply_and_leave(sync, 2)
     assert sync.run(None, timeout=TIMEOUT) == 1
-    work(sync, 0, 1)
-    apply_and_leave(sync, 1)
+    for _ in range(2):
+        if in_thread:
+            run_thread(lambda: work(sync, 0, 1))
+        else:
+            work(copy.copy(sync), 0, 1)
+        apply_and_leave(sync, 1)
+        apply_and_leave(sync, 2)
+        assert sync.run(None, timeout=TIMEOUT) == 1
+
+
+def test_late_repeats_after_two_deaths_do_not_count_for_the_next_epoch(interrupted):
+    sync = interrupted
+    die(sync, 2)
+    assert dead_in(sync) == (2,)
+    started = copy.copy(sync)
     apply_and_leave(sync, 2)
-    with pytest.raises(gq.DeadlineExceededError, match=r"twice at one position counts once.*start 0$"):
-        sync.run(None, timeout=0.05)
-    work(sync, 0, 1)
-    assert sync.run(None, timeout=TIMEOUT) == 0
+    assert sync.run(None, timeout=TIMEOUT) == 1
+    for _ in range(2):
+        work(started, 0, 1)
+    assert awaited_in(sync) == (0, 1, 2)
+
+
+def test_epoch_that_is_trained_again_after_a_load_is_no_repeat(make, tmp_path):
+    acc = make_acc(make, 2)
+    with gq.SyncReplicas(acc, 1, num_workers=2, update=ignore) as sync:
+        started = copy.copy(sync)
+        acc.save(tmp_path / "start")
+        train(sync, 0, 1).leave()
+        assert awaited_in(sync) == (1,)
+        train(sync, 1, 1).leave()
+        assert sync.run(None, timeout=TIMEOUT) == 0
+        acc.load(tmp_path / "start")
+        for index in range(2):
+            with started.worker(index) as worker:
+                begin_and_apply(worker)
+                assert sync.run(1, timeout=TIMEOUT) == 1
+                assert worker.position == 1
+        assert sync.run(None, timeout=TIMEOUT) == 0
 
 
 @pytest.fixture

@@ -143,11 +143,13 @@ class Position(Operation[int], frozen=True):
 class EndEpoch(Operation[bool], frozen=True):
     """End the epoch if it is over, or raise if workers have died; see `AccumulatorState.end_epoch`."""
 
+    next_epoch: int
+
     mutates = True
     is_idempotent = False
 
     def run(self, state: AccumulatorState, handle: Handle) -> bool:
-        return state.end_epoch(handle)
+        return state.end_epoch(handle, self.next_epoch)
 
 
 class ExpectRestart(Operation[None], frozen=True):
@@ -164,6 +166,16 @@ class NoteEpochTimeout(Operation[None], frozen=True):
 
     def run(self, state: AccumulatorState, handle: Handle) -> None:
         state.note_epoch_timeout(handle)
+
+
+class NoteStart(Operation[None], frozen=True):
+    """Record the number of the chief's epoch in which a worker was started."""
+
+    worker: Worker
+    epoch: int
+
+    def run(self, state: AccumulatorState, handle: Handle) -> None:
+        state.note_start(self.worker, self.epoch)
 
 
 class HasFinished(Operation[bool], frozen=True):

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import itertools
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -80,6 +80,12 @@ class Membership:
         repeated that epoch. If it counted for the next one, that could end before the worker has joined. A
         repeat may come after the epoch has ended, so the entries outlast it.
         """
+        self._num_restarts = Counter[Worker]()
+        """How many of the chief's errors may still be followed by such a repeat."""
+        self._epoch = 0
+        """The chief's number for the current epoch."""
+        self._newcomers: set[Worker] = set()
+        """The workers that were started in the current epoch, so that they cannot be repeating an earlier one."""
         self.num_live = 0
         self.num_left = 0
         """The number of workers that have left. While it is 0, every valid quorum can be reached."""
@@ -131,11 +137,7 @@ class Membership:
         self._set(worker, False, log, deferred)
 
     def _finish(self, worker: Worker, seen: int, position: int, log: Log, deferred: Log) -> None:
-        is_repeat = False
-        if worker in self._repeats and self._repeats[worker] is None:
-            self._repeats[worker] = seen
-        elif seen:  # At 0, the worker has no batches at all, or the chief has given them up.
-            is_repeat = self._repeats.pop(worker, None) == seen
+        is_repeat = self._use_repeat(worker, seen)
         self._finished_at[worker] = position
         if not is_repeat:
             if self._dead:  # The chief may restart this worker together with the dead ones.
@@ -151,6 +153,33 @@ class Membership:
         else:  # The repeated epoch has ended meanwhile, so the worker has yet to join the current one.
             others = {other: is_live for other, is_live in self.all.items() if other != worker}
             self.replace(others, self.finishes, log, deferred)
+
+    def _use_repeat(self, worker: Worker, seen: int) -> bool:
+        """Return whether a finish at the position `seen` repeats an interrupted epoch."""
+        is_newcomer = worker in self._newcomers
+        self._newcomers.discard(worker)
+        if worker in self._repeats and self._repeats[worker] is None:
+            self._repeats[worker] = seen
+            return False
+        if not seen:  # The worker has no batches at all, or the chief has given them up.
+            return False
+        is_repeat = self._repeats.get(worker) == seen
+        if is_repeat and is_newcomer:  # The real repeat may still come.
+            return False
+        if is_repeat and self._num_restarts[worker] > 1:
+            self._num_restarts[worker] -= 1
+        else:
+            self._forget_repeats(worker)
+        return is_repeat
+
+    def _forget_repeats(self, worker: Worker) -> None:
+        self._repeats.pop(worker, None)
+        self._num_restarts.pop(worker, None)
+
+    def note_start(self, worker: Worker, epoch: int) -> None:
+        """Record that a worker's thread or process was started during the chief's epoch with this number."""
+        if epoch == self._epoch and worker not in self.finishes:
+            self._newcomers.add(worker)
 
     def _set(self, worker: Worker, is_live: bool, log: Log, deferred: Log, num_finishes: int = 0) -> None:
         # Commit.
@@ -187,11 +216,12 @@ class Membership:
         """Count those of `workers` that have finished as dead, because some of their batches must be repeated."""
         for worker in workers:
             self._before_death.pop(worker, None)
+            self.note_rollback([worker])
             if worker in self.finishes and not self._live[worker]:
                 self._set(worker, False, log, deferred)
                 self._reasons[worker] = UNDONE
 
-    def end_epoch(self, log: Log, deferred: Log) -> bool:
+    def end_epoch(self, next_epoch: int, log: Log, deferred: Log) -> bool:
         """End the epoch if every worker has finished and no gradient is left. Return whether it has ended.
 
         The next epoch waits for the workers to join again.
@@ -200,7 +230,7 @@ class Membership:
             return False
         finishes = {worker: count - 1 for worker, count in self.finishes.copy().items() if count > 1}
         earlier = {worker: (count - 1, at) for worker, (count, at) in self._before_death.copy().items() if count > 1}
-        self._before_death = earlier
+        self._before_death, self._epoch = earlier, next_epoch
         self.replace(dict.fromkeys(finishes, False), finishes, log, deferred)
         return True
 
@@ -221,10 +251,11 @@ class Membership:
         )
 
     def expect_restarts(
-        self, dead: Iterable[Worker], repeating: Iterable[Worker], positions: Mapping[Worker, int]
+        self, dead: Iterable[Worker], repeating: Collection[Worker], positions: Mapping[Worker, int]
     ) -> None:
         """Let the epoch wait for the `dead` workers, and allow each worker in `repeating` to run it once more."""
         self.allow_repeats(repeating, positions)
+        self._num_restarts.update(worker for worker in repeating if worker in self.finishes)
         self._restarting |= dict.fromkeys(dead)
 
     def allow_repeats(self, workers: Iterable[Worker], positions: Mapping[Worker, int]) -> None:
@@ -250,6 +281,12 @@ class Membership:
         """Like `replace`, for a snapshot. Its positions replace those that the earlier finishes refer to."""
         self.replace(workers, finishes, log, deferred)
         self._finished_at, self._before_death = {}, {}
+
+    def note_rollback(self, workers: Iterable[Worker]) -> None:
+        """Forget where these workers finished an earlier epoch, because they must train up to there again."""
+        for worker in workers:
+            if worker not in self.finishes and self._repeats.get(worker) is not None:
+                self._forget_repeats(worker)
 
     def replace(self, workers: dict[Worker, bool], finishes: Mapping[Worker, int], log: Log, deferred: Log) -> None:
         """Replace all workers. `workers` maps each new worker to whether it is live."""
