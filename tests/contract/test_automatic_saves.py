@@ -240,6 +240,13 @@ def test_cell_starts_afresh_after_its_folder_was_removed_and_created_again(start
     assert not has_checkpoint(tmp_path)
 
 
+def test_cell_starts_afresh_after_its_folder_was_emptied(start, tmp_path):
+    first = train(start(checkpoint_every=2), 3)
+    for path in tmp_path.iterdir():
+        path.unlink()
+    assert (first.step, start().step) == (3, 0)
+
+
 def test_cell_names_the_open_parameters_whose_extra_cannot_be_saved(start):
     first = train(start(), 3)
     first.extra["model"] = object()
