@@ -259,6 +259,17 @@ def test_optimizer_state_from_before_the_first_step_is_not_saved_without_its_row
         keeping.saved(kept)
 
 
+def test_kept_moments_are_not_saved_beside_an_old_step_count():
+    table = gqt.KeyedEmbedding(2)
+    optimizer = gqt.optim.SparseAdam(table.parameters())
+    table(torch.tensor([5])).sum().backward()
+    optimizer.step()
+    kept = optimizer.state_dict()
+    optimizer.step()
+    with outdated():
+        keeping.saved(kept)
+
+
 def test_loaded_optimizer_state_outlives_a_step_of_its_source():
     model, optimizer, step = start_adagrad()
     step(keeping.IDS)

@@ -184,17 +184,18 @@ class FusedOptimizer(_Base):
         return state_to_save(parameter, state)
 
     def _expiring(self, weight: KeyedWeight, state: dict[str, Any]) -> dict[str, Any]:
-        """Return a keyed table's state with tensors that expire, because the step count beside them follows."""
+        """Return a keyed table's state with tensors that expire, so that they never disagree with the step count."""
         names = "ids", *self._stepper_class.rule.state_names
         entries = {
             name: one.data for name, one in state.items() if name in names and type(one) is Tensor and one.is_cpu
         }
         optimizer_reference, weight_reference = weakref.ref(self), weakref.ref(weight)
-        has_ids = "ids" in entries  # A state from before the first step has no entry for them.
+        # A state from before the first step has no entry for the ids, and a count that is no tensor stays behind.
+        can_follow = "ids" in entries and not isinstance(state.get("step"), int)
 
         def read() -> dict[str, Tensor]:
             optimizer, table = optimizer_reference(), weight_reference()
-            if optimizer is None or table is None or not has_ids:
+            if optimizer is None or table is None or not can_follow:
                 return {}
             current = FusedOptimizer._saved_state(optimizer, table, optimizer.state.get(table, {}))
             return {name: current[name] for name in names if name in current}
