@@ -250,6 +250,14 @@ def is_transformed() -> bool:
     return bool(is_recorded or are_transforms_active() or _dual_level(torch.autograd.forward_ad) >= 0)
 
 
+_compile_context = _function("_guards.CompileContext.try_get", "sparsify")
+
+
+def is_in_compiler() -> bool:
+    """Return whether `torch.compile` is at work. On PyTorch 2.11, `is_compiling` says so only to the traced code."""
+    return torch.compiler.is_compiling() or _compile_context() is not None
+
+
 def is_simulated() -> bool:
     """Like `is_transformed`, but ignore the dispatch modes that only observe, such as `FlopCounterMode`."""
     return bool(are_transforms_active() or _num_pre_dispatch_modes() or any(map(_dispatch_mode, _SIMULATING_MODES)))

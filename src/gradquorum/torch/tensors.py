@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import warnings
 from collections.abc import Callable, Iterable, Mapping
 from types import SimpleNamespace
 from typing import Any, TypeVar
@@ -75,6 +76,11 @@ def as_sparse(
     return torch.sparse_coo_tensor(
         indices, rows, shape, device=indices.device, is_coalesced=is_coalesced, check_invariants=False
     )
+
+
+# PyTorch 2.11 warns once that it does not check sparse tensors, even if the call asks for that.
+with warnings.catch_warnings(action="ignore"):
+    as_sparse(np.zeros(1, np.int64), torch.from_numpy(np.zeros(1)), (1,))
 
 
 def for_numpy(grad: torch.Tensor) -> torch.Tensor:

@@ -25,8 +25,8 @@ from tests.torch.stacking import Program, Separate
 
 both_kinds = pytest.mark.parametrize("kind", [StackedEmbedding, StackedEmbeddingBag])
 all_forms = pytest.mark.parametrize("form", ["ids", "matrices", "ragged"])
-# PyTorch 2.6 warns about every constant tensor in an exported module.
-exports = pytest.mark.filterwarnings("ignore:Attempted to insert a get_attr Node", "ignore:Node .* does not reference")
+# PyTorch 2.11 warns when it loads any exported module.
+exports = pytest.mark.filterwarnings("ignore:The given buffer is not writable")
 GOLDEN = Path(__file__).parent / "golden_stack"
 """The stored forms of `numbered()`. Never change these files."""
 

@@ -175,7 +175,7 @@ class Watched(Tensor):
                 return None
             if name in ADDRESSES or name in STORAGES:
                 # Savers such as safetensors read a `state_dict` through its addresses. The compiler reads no values.
-                is_for_saving = torch.compiler.is_compiling() or any(one is args[0] for one, _ in tracked())
+                is_for_saving = _compat.is_in_compiler() or any(one is args[0] for one, _ in tracked())
                 return give_out(args[0].flushed_memory(name), name, is_for_saving=is_for_saving)
             if name not in _MAY_DO_NOTHING:
                 _prepare_full_access(name, (*args, *kwargs.values()))
