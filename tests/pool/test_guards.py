@@ -50,34 +50,18 @@ def test_write_that_adds_up_raises_and_names_the_variable(pool, load, name):
     assert str(raised.value).split()[2].endswith(f"{name},")
 
 
-CHANGED_NUMBERS = {
-    "count": "stats['n'] += 1",
-    "maximum": "stats['n'] = max(stats['n'], batch)",
-    "late count beside a cache": "stats.setdefault('size', 4); stats['n'] += batch == 19",
-}
-
-
-@pytest.mark.parametrize("name", CHANGED_NUMBERS)
-def test_changed_number_in_a_dict_is_no_cache(pool, load, name):
-    with pytest.raises(gq.InvalidArgumentError, match=r"updates \S*stats\['n'\], .*return gradient, extra"):
-        outputs_of(pool, load(f"stats = {{'n': 0}}\ndef run(batch): {CHANGED_NUMBERS[name]}").run)
-
-
-def test_late_count_raises_although_the_body_writes_to_the_same_dict(pool, script):
-    main = script("stats = {'n': 0, 'step': 0}\ndef run(batch): stats['n'] += batch == 19; return batch")
-    run, batches = main.run, []
-    with pytest.raises(gq.InvalidArgumentError, match=r"stats\['n'\]"):
-        for step in pool.workers.apply(lambda batch: ({}, run(batch)), range(24), timeout=TIMEOUT):
-            pool.group.discard()
-            main.stats["step"] += 1
-            batches += step.outputs
-    assert 12 in batches
-
-
 KEY = "class Key:\n def __init__(self, name): self.name = name\n def __hash__(self): return hash(self.name)\n"
 HARMLESS = {
     "dict": "cache = {}\ndef run(batch): return cache.setdefault(batch % 5, [batch % 5])[0]",
-    "filled dict": "cache = {0: 0, 9: 4}\ndef run(batch):\n cache.pop(9, 0); return cache.setdefault(batch, batch % 5)",
+    "dict with its length": (
+        "cache = {'length': 0, 'table': None}\ndef run(batch):\n"
+        " if cache['length'] <= batch: cache.update(length=batch + 1, table=list(range(batch + 1)))\n"
+        " return cache['table'][batch] % 5"
+    ),
+    "dict of keyword arguments": (
+        "options = {'size': 5, 'x': 0}\ndef f(size, x): return x % size\n"
+        "def run(batch):\n options['x'] = batch; return f(**options)"
+    ),
     "lazy": "table = None\ndef run(batch):\n global table; table = table or list(range(5)); return table[batch % 5]",
     "growing": "table = []\ndef run(batch):\n table.extend(range(len(table), batch + 1)); return table[batch] % 5",
     "functools": "import functools\n@functools.cache\ndef f(x): return x % 5\ndef run(batch): return f(batch)",

@@ -295,7 +295,7 @@ class _Job(AbstractJob):
     @functools.cached_property
     def _guard(self) -> Guard:
         graph = ObjectGraph(self._mirror.function, "gradient_of", Anatomy(PLAIN))
-        return Guard(graph, self._mirror, _LOST_WRITE)
+        return Guard(graph, self._mirror.layout, _LOST_WRITE)
 
     def _call(self, task: Task) -> object:
         [batch] = unpack(task.batch)

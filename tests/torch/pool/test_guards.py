@@ -3,6 +3,7 @@
 import copy
 import io
 import math
+import sqlite3
 
 import pytest
 
@@ -58,10 +59,9 @@ def tensor_outside(model):
     return lambda model, loss: total.add_(loss.item()), "total"
 
 
-def meter_in_a_helper(model):
-    model[1].helper = Meter()
-    model[1].helper.meter = Meter()
-    return lambda model, loss: model[1].helper.meter.update(loss), "m.1.helper.meter.total"
+def meter_on_the_model(model):
+    model[1].meter = Meter()
+    return lambda model, loss: model[1].meter.update(loss), "m.1.meter.total"
 
 
 def meters_in_a_dict(model):
@@ -81,7 +81,7 @@ def metric_outside(model):
 
 
 @pytest.mark.parametrize(
-    "make", [meter_outside, tensor_outside, meter_in_a_helper, meters_in_a_dict, list_in_a_hook, metric_outside]
+    "make", [meter_outside, tensor_outside, meter_on_the_model, meters_in_a_dict, list_in_a_hook, metric_outside]
 )
 def test_write_that_the_chief_would_miss_raises_and_leaves_the_model_unchanged(pool, make):
     def loss_of(model, ids):
@@ -145,11 +145,108 @@ def progress_bar(model):
     return lambda model, ids: model(ids).square().mean(), bar.update
 
 
-@pytest.mark.parametrize("make", [hooked_activations, cached_targets, averaged_teacher, derived_norm, progress_bar])
+def cached_positions(model):
+    cache = {"length": 0, "positions": None}
+
+    def loss_of(model, ids):
+        if cache["length"] < len(ids):
+            cache["length"], cache["positions"] = len(ids), torch.arange(len(ids))
+        return model(ids + cache["positions"] - ids % 4).square().mean()
+
+    return loss_of, lambda: None
+
+
+@pytest.mark.parametrize(
+    "make", [hooked_activations, cached_targets, cached_positions, averaged_teacher, derived_norm, progress_bar]
+)
 def test_harmless_writes_give_the_result_of_one_process(pool, make):
     model, plain, holder = make_model(), make_model(), nn.Sequential()
     expected = train(PlainLoop(holder, 2), holder, plain, *make(plain))
     torch.testing.assert_close(train(pool, pool.holder, model, *make(model)), expected)
+
+
+class Noise:
+    def __init__(self, size):
+        self.size, self.distribution = size, torch.distributions.Categorical(torch.ones(size)) if size else None
+
+    def __call__(self, ids):
+        if self.size != 96:
+            self.size, self.distribution = 96, torch.distributions.Categorical(torch.ones(96))
+        return self.distribution.sample(ids.shape)
+
+
+class Store:
+    def __init__(self):
+        self.cache = {}
+
+    def __call__(self, ids):
+        if "db" not in self.cache:
+            self.cache["db"] = sqlite3.connect(":memory:", factory=Connection)
+        return ids // self.cache["db"].execute("select 2").fetchone()[0]
+
+
+class Connection(sqlite3.Connection):
+    def __del__(self):
+        """Do not warn that the connection is still open when a pool drops its copy of a `Store`."""
+
+
+class Tokenizer:
+    def __init__(self):
+        self.cache = {}
+
+    def __call__(self, ids):
+        return torch.tensor([self.cache.setdefault(one, [one // 2])[0] for one in ids.tolist()])
+
+
+HELPERS = {"new object": lambda: Noise(0), "replaced object": lambda: Noise(5), "handle": Store, "dict": Tokenizer}
+
+
+@pytest.mark.parametrize("kind", HELPERS)
+def test_cache_of_a_helper_on_the_model_stays_in_its_worker(pool, kind):
+    def loss_of(model, ids):
+        return model(model.helper(ids)).square().mean()
+
+    model, plain, holder = make_model(), make_model(), nn.Sequential()
+    model.helper, plain.helper = HELPERS[kind](), HELPERS[kind]()
+    before = repr(vars(model.helper))
+    expected = train(PlainLoop(holder, 2), holder, plain, loss_of)
+    torch.testing.assert_close(train(pool, pool.holder, model, loss_of), expected)
+    assert repr(vars(model.helper)) == before
+
+
+class Average:
+    mean = None
+
+
+def divide_by_average(model, ids, owner, read):
+    loss = model(ids).square().mean()
+    owner.mean = read(loss) if owner.mean is None else 0.9 * owner.mean + 0.1 * read(loss)
+    return loss / owner.mean
+
+
+@pytest.mark.parametrize("place", ["buffer", "empty buffer", "tensor attribute", "float attribute"])
+def test_error_for_a_helpers_moving_average_advises_a_place_that_works(pool, place):
+    def make_advised():
+        model = make_model()
+        if "buffer" in place:
+            model.register_buffer("mean", torch.tensor(0.01).double() if place == "buffer" else None)
+        else:
+            model.mean = None
+        return model
+
+    def loss_of(model, ids):
+        read = torch.Tensor.item if place == "float attribute" else torch.Tensor.detach
+        return divide_by_average(model, ids, getattr(model, "average", model), read)
+
+    model = make_model()
+    model.average = Average()
+    advice = r"updates m\.average\.mean, .*the value itself in a buffer or attribute of the model, not in a helper"
+    with pytest.raises(gq.InvalidArgumentError, match=advice):
+        train(pool, pool.holder, model, loss_of)
+
+    model, plain, holder = make_advised(), make_advised(), nn.Sequential()
+    expected = train(PlainLoop(holder, 2), holder, plain, loss_of), plain.mean
+    torch.testing.assert_close((train(pool, pool.holder, model, loss_of), model.mean), expected)
 
 
 @pytest.mark.ray

@@ -43,6 +43,7 @@ TOTALS = {
     "count in an attribute": (0, lambda model, ids, loss: setattr(model, "kept", model.kept + len(ids))),
     "uneven count": (7, lambda model, ids, loss: setattr(model, "kept", model.kept + int(ids[1]))),
     "float": (0.0, lambda model, ids, loss: setattr(model, "kept", model.kept + loss.item())),
+    "measured time": (0.0, lambda model, ids, loss: setattr(model, "kept", model.kept + time.perf_counter() % 0.01)),
     "float32": (torch.tensor(1000.0), lambda model, ids, loss: model.kept.add_(loss.item())),
     "histogram": (torch.zeros(160), lambda model, ids, loss: model.kept.add_(ids.bincount(minlength=160))),
     "array": (np.zeros(7, np.int32), lambda model, ids, loss: np.add.at(model.kept, ids.numpy() % 7, 1)),
@@ -163,6 +164,18 @@ def test_memory_bank_in_lists_gets_the_first_batch_of_each_step(caplog):
     torch.testing.assert_close(model.kept["ids"], BATCHES[::2])
 
 
+def test_list_of_predictions_gets_the_first_batch_of_each_step_and_the_outputs_get_all():
+    def loss_of(model, ids):
+        logits = model(ids)
+        model.kept.append(logits.detach())
+        return logits.sum(), logits.detach()
+
+    with gq.torch.WorkerPool(model := make_model([]), 0, batches_per_step=2) as pool:
+        outputs = [logits for step in pool.backward(loss_of, BATCHES) for logits in step.outputs]
+    assert len(outputs) == len(BATCHES)
+    torch.testing.assert_close(model.kept, outputs[::2])
+
+
 def test_count_of_examples_raises_even_if_the_loss_depends_on_it():
     def loss_of(model, ids):
         model.kept += len(ids)
@@ -238,106 +251,3 @@ def test_list_of_ids_that_the_loss_ignores_raises():
         pytest.raises(gq.InvalidArgumentError, match="adds to kept, a running total"),
     ):
         list(pool.backward(loss_of, BATCHES[:8]))
-
-
-class Average:
-    def __init__(self):
-        self.mean, self.count, self.rows = None, 0, {"mean": torch.zeros(4)}
-
-    def __call__(self, ids):
-        self.mean = float(ids[0]) if self.mean is None else 0.9 * self.mean + 0.1 * float(ids[0])
-        self.count += 1
-        return self.mean + self.count + self.rows["mean"].lerp_(ids.float(), 0.1).sum().item()
-
-
-class Queue:
-    def __init__(self):
-        self.ids, self.position = torch.zeros(32), 0
-
-    def __call__(self, ids):
-        self.ids[self.position : self.position + 4] = ids
-        self.position = (self.position + 4) % 32
-        return self.ids.sum().item()
-
-
-class Timer:
-    def __call__(self, ids):
-        self.started = time.perf_counter()
-        return 1.0
-
-
-class Noise:
-    generator = None
-
-    def __call__(self, ids):
-        self.generator = self.generator or np.random.default_rng(0)
-        return self.generator.random()
-
-
-def outputs_with(helper, num_workers, body=lambda model, number: None):
-    def loss_of(model, ids):
-        return model(ids).sum(), model.kept(ids)
-
-    outputs = []
-    with gq.torch.WorkerPool(model := make_model(helper), num_workers, batches_per_step=4, seed=0) as pool:
-        for step in pool.backward(loss_of, BATCHES):
-            outputs += step.outputs
-            body(model, step.number)
-    return outputs
-
-
-@pytest.mark.parametrize(
-    ("kind", "num_workers", "change"),
-    [(Average, 0, None), (Queue, 0, None), (Timer, 0, None), (Average, 0, "reset"), (Average, 2, "replace")],
-)
-def test_helper_on_the_model_keeps_the_first_batch_of_each_step(kind, num_workers, change):
-    def body(model, number):
-        if change == "reset" and number % 3 == 1:
-            model.kept.__init__()
-        if change == "replace" and number == 4:
-            model.kept = kind()
-
-    plain, expected = types.SimpleNamespace(kept=kind()), []
-    for number in range(10):
-        first, *others = BATCHES[4 * number : 4 * number + 4]
-        later = [copy.deepcopy(plain.kept)(ids) for ids in others]
-        expected += [plain.kept(first), *later]
-        body(plain, number)
-    assert outputs_with(kind(), num_workers, body) == expected
-
-
-def test_generator_that_a_helper_creates_is_seeded_for_each_later_batch():
-    outputs = outputs_with(Noise(), 0)
-    assert len(set(outputs[4:])) == 36
-    assert outputs == outputs_with(Noise(), 2)
-
-
-class Meter:
-    def __init__(self):
-        self.last, self.total, self.count = 0.0, 0.0, 0
-
-    def __call__(self, ids):
-        self.last = 100 / (1 + float(ids[0]))
-        self.total += self.last
-        self.count += 1
-
-
-class Stopwatch:
-    total = 0.0
-
-    def __call__(self, ids):
-        self.total += time.perf_counter() % 0.01
-
-
-@pytest.mark.parametrize("num_workers", [0, 2])
-@pytest.mark.parametrize("kind", [Meter, Stopwatch])
-def test_meter_on_the_model_raises_and_the_failed_step_changes_nothing(kind, num_workers):
-    model = make_model(None)
-    model[1].meter = kind()
-    with (
-        gq.torch.WorkerPool(model, num_workers, batches_per_step=2) as pool,
-        pytest.raises(gq.InvalidArgumentError, match=r"adds to 1\.meter\.total, .*`return loss, extra`"),
-    ):
-        for _ in pool.backward(lambda model, ids: (model(ids).sum(), model[1].meter(ids)), BATCHES):
-            before = copy.deepcopy((vars(model[1].meter), model.state_dict()))
-    torch.testing.assert_close((vars(model[1].meter), model.state_dict()), before, rtol=0, atol=0)

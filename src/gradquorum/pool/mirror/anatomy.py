@@ -173,7 +173,7 @@ class Anatomy:
         if id(thing) in self.rules.known.places:
             return Kind.CONSTANT
         if (kind := self._kinds.get(type(thing))) is None:
-            kind = self._kinds[type(thing)] = self.kind_of_type(type(thing))
+            kind = self._kinds[type(thing)] = self._kind_of_type(type(thing))
         if kind is Kind.DEFINITION and not is_users(thing):
             return Kind.CONSTANT
         if kind is Kind.GENERATOR and not generators.is_own_generator(thing):
@@ -184,8 +184,7 @@ class Anatomy:
             return kind if is_users(type(thing)) else Kind.WRAPPER
         return kind
 
-    def kind_of_type(self, cls: type) -> Kind:
-        """Return how the instances of a class can change."""
+    def _kind_of_type(self, cls: type) -> Kind:
         if issubclass(cls, type | types.ModuleType):
             return Kind.DEFINITION
         if issubclass(cls, (tuple, frozenset, types.FunctionType, *_WRAPPED)):

@@ -266,10 +266,6 @@ class ObjectGraph:
         """Return the part of `references` for classes and dicts of global variables."""
         return {key: number for key, number in self.references.items() if self._nodes[key].is_root}
 
-    def dicts(self) -> list[dict[object, object]]:
-        """Return the nodes that are dicts, except those of global variables."""
-        return [node.thing for node in self._nodes.values() if isinstance(node.thing, dict) and not node.is_root]
-
     # Finding changes
 
     def changes(self, has_changed: Callable[[Snapshot, Callable[[], str]], bool]) -> Iterator[Change]:

@@ -57,8 +57,6 @@ class WorkerMirror:
 
     def __init__(self, layout: Layout, anatomy: Anatomy) -> None:
         self.layout = layout
-        self.overwritten: set[int] = set()
-        """The `id` of each copy whose content the chief has replaced. The `Guard` empties this set."""
         self._anatomy = anatomy
         self._sent_generators: dict[Hashable, Sequence[Generator]] = {}
         """The random generators that arrived in each parcel."""
@@ -119,7 +117,6 @@ class WorkerMirror:
         for copy in copies:
             if place.variable is None:
                 self._anatomy.overwrite(copy, value)
-                self.overwritten.add(id(copy))
             else:
                 _assign(copy, place.variable, value)
         return [id(copy) for copy in copies]

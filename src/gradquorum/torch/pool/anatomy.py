@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import argparse
-import collections
 import dataclasses
-import functools
-import sys
 import types
 from collections.abc import Callable
 from typing import cast
@@ -16,10 +13,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from gradquorum.pool.generators import generator_types
-from gradquorum.pool.installed import is_users
-from gradquorum.pool.mirror.anatomy import SCALARS, Anatomy, Kind
-from gradquorum.pool.pickling import PLAIN, PicklingRules
+from gradquorum.pool.mirror.anatomy import Anatomy, Kind
+from gradquorum.pool.pickling import PicklingRules
 from gradquorum.torch import _compat
 from gradquorum.torch.pool.pickling import bytes_of
 from gradquorum.torch.tensors import address_of
@@ -41,23 +36,6 @@ def is_record(value: object) -> bool:
     return has_fields and hasattr(value, "__dict__") and not isinstance(value, nn.Module)
 
 
-@functools.lru_cache(1024)
-def is_helper_class(cls: type) -> bool:
-    """Return whether a class is the program's own, and its instances consist of nothing but their attributes."""
-    is_special = issubclass(cls, nn.Module) or cls.__getstate__ is not object.__getstate__
-    if is_special or not cls.__dictoffset__ or dataclasses.is_dataclass(cls):
-        return False
-    # A worker need not import the module of a class that was pickled by value.
-    is_own = is_users(cls) or cls.__module__ not in sys.modules
-    return is_own and TorchAnatomy(PLAIN).kind_of_type(cls) is Kind.INSTANCE
-
-
-def is_data(value: object) -> bool:
-    """Return whether a value is a scalar, an array, a container or a random generator."""
-    kinds = Tensor, np.ndarray, np.generic, list, tuple, dict, set, collections.deque, *generator_types()
-    return type(value) in SCALARS or isinstance(value, kinds)
-
-
 def _version(tensor: Tensor) -> int | None:
     return None if tensor.is_inference() else _compat.version_of(tensor)
 
@@ -65,7 +43,7 @@ def _version(tensor: Tensor) -> int | None:
 class TorchAnatomy(Anatomy):
     """Takes apart the objects of a PyTorch program."""
 
-    def kind_of_type(self, cls: type) -> Kind:
+    def _kind_of_type(self, cls: type) -> Kind:
         if issubclass(cls, Tensor):
             return Kind.ARRAY
         if issubclass(cls, torch.optim.Optimizer | _compat.SCRIPTED_MODULE):
@@ -74,7 +52,7 @@ class TorchAnatomy(Anatomy):
             return Kind.INSTANCE
         if issubclass(cls, torch.dtype | torch.device | torch.layout):
             return Kind.CONSTANT
-        return super().kind_of_type(cls)
+        return super()._kind_of_type(cls)
 
     def _kind_of_array(self, array: object) -> Kind:
         if not isinstance(array, Tensor):

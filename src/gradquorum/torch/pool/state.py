@@ -2,16 +2,12 @@
 
 Each buffer or attribute is an *entry*. The chief and each worker track their own copy of the model, and send the
 changed entries to the other side.
-
-An attribute may hold a *helper*, an object of one of the program's own classes. The data in its attributes, its
-*fields*, are entries too. Only workers track them, because the chief's mirror already sends a helper's changes.
 """
 
 from __future__ import annotations
 
 import collections
 import dataclasses
-import functools
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, NamedTuple
@@ -26,7 +22,10 @@ from gradquorum.pool.mirror.graph import ObjectGraph
 from gradquorum.pool.mirror.snapshots import Snapshot, is_same
 from gradquorum.pool.mirror.worker import ABSENT
 from gradquorum.torch import _compat
-from gradquorum.torch.pool.anatomy import is_data, is_dense, is_helper_class, is_record
+from gradquorum.torch.pool.anatomy import is_dense, is_record
+
+Key = tuple[int, bool, str]
+"""Identifies a state entry: the index of its module, whether it is a buffer, and its name."""
 
 _OF_EVERY_MODULE = frozenset(vars(torch.nn.Module())) - {"training"}
 _VERIFY_AGES = frozenset({1, 2, 15})
@@ -37,15 +36,6 @@ verifications find most writes.
 """
 _VERIFY_EVERY = 1024
 """After that, it does so once per this many batches."""
-
-
-class Key(NamedTuple):
-    """Identifies an entry. `module` is an index, and `field` is empty unless the attribute `name` holds a helper."""
-
-    module: int
-    is_buffer: bool
-    name: str
-    field: str = ""
 
 
 class Change(NamedTuple):
@@ -76,42 +66,36 @@ class ModelState(ABC):
             reference to this object. So a worker that receives a change to it overwrites its own copy in place.
     """
 
-    TRACKS_FIELDS = False
-
     def __init__(self, modules: Mapping[str, torch.nn.Module]) -> None:
         self._paths = list(modules)
         self._modules = list(modules.values())
         self._seen: dict[Key, _Seen] = {}
-        self.first = {key: value for key, value in self._entries(with_fields=True) if _can_be_overwritten(value)}
+        self.first = {key: value for key, value in self._entries() if _can_be_overwritten(value)}
 
-    def _entries(self, *, with_fields: bool = False) -> Iterator[tuple[Key, Any]]:
+    def _entries(self) -> Iterator[tuple[Key, Any]]:
         for number, module in enumerate(self._modules):
             attributes = vars(module)
             for name in attributes.keys() - _OF_EVERY_MODULE:
-                yield (key := _new_key((number, False, name, ""))), (value := attributes[name])
-                if with_fields and is_helper_class(type(value)):  # type: ignore[arg-type]
-                    yield from _fields(key, value)
+                yield (number, False, name), attributes[name]
             for name, value in _compat.own_buffers(module).items():
-                yield _new_key((number, True, name, "")), value
+                yield (number, True, name), value
 
     def _dict_of(self, key: Key) -> dict[str, Any]:
-        """Return the dict that stores an entry: its owner's buffers or `__dict__`."""
-        if key.is_buffer:
-            return _compat.own_buffers(self._modules[key.module])
-        return getattr(self.owner_of(key), "__dict__", {})
+        """Return the dict that stores an entry: its module's buffers or `__dict__`."""
+        module = self._modules[key[0]]
+        return _compat.own_buffers(module) if key[1] else vars(module)
 
     def name_of(self, key: Key) -> str:
         """Return the dotted name of an entry."""
-        return f"{self._paths[key.module]}.{key.name}.{key.field}".strip(".")
+        return f"{self._paths[key[0]]}.{key[2]}".lstrip(".")
 
-    def owner_of(self, key: Key) -> object:
-        """Return the module or the helper that owns an entry."""
-        module = self._modules[key.module]
-        return vars(module).get(key.name) if key.field else module
+    def module_of(self, key: Key) -> torch.nn.Module:
+        """Return the module that owns an entry."""
+        return self._modules[key[0]]
 
     def get(self, key: Key) -> Any:
         """Return the value of an entry."""
-        return self._dict_of(key).get(key.field or key.name, ABSENT)
+        return self._dict_of(key).get(key[2], ABSENT)
 
     def values(self) -> dict[Key, Any]:
         """Return the value of each entry at the last check."""
@@ -120,9 +104,9 @@ class ModelState(ABC):
     def set(self, key: Key, value: Any, into: Any = None) -> None:
         """Set an entry to `value`. If possible, reuse the object `into` by overwriting its content with `value`."""
         if value is ABSENT:
-            self._dict_of(key).pop(key.field or key.name, None)
+            self._dict_of(key).pop(key[2], None)
         else:
-            self._dict_of(key)[key.field or key.name] = into if _overwrite(into, value) else value
+            self._dict_of(key)[key[2]] = into if _overwrite(into, value) else value
 
     def apply(self, changes: Mapping[Key, Change]) -> None:
         """Make the changes that were found in a copy of the model."""
@@ -147,7 +131,7 @@ class ModelState(ABC):
         """Return the entries that have changed. Each must be passed to `accept` before the next call."""
         changes = {}
         num_kept = 0
-        for key, value in self._entries(with_fields=self.TRACKS_FIELDS):
+        for key, value in self._entries():
             if (seen := self._seen.get(key)) is None:
                 changes[key] = Change(value, is_in_place=False)
                 continue
@@ -186,8 +170,8 @@ class ChiefState(ModelState):
             self._seen[key] = seen = _Seen(value, None)
             if type(value) in SCALARS:
                 continue
-            is_whole = key.is_buffer or isinstance(value, torch.Tensor | np.ndarray | list | set | collections.deque)
-            borders = () if is_whole else mirror.graph.attach(key, self.owner_of(key), key.name, self.name_of(key))
+            is_whole = key[1] or isinstance(value, torch.Tensor | np.ndarray | list | set | collections.deque)
+            borders = () if is_whole else mirror.graph.attach(key, self.module_of(key), key[2], self.name_of(key))
             seen.snapshot = Snapshot(value, anatomy, borders) or None
             if seen.snapshot is not None and seen.snapshot.has_generator:
                 self._due.add(key)
@@ -215,47 +199,30 @@ class WorkerState(ModelState):
         verifies_all: whether the checks read every entry in full.
     """
 
-    TRACKS_FIELDS = True
-
     def __init__(self, modules: Mapping[str, torch.nn.Module], anatomy: Anatomy) -> None:
         super().__init__(modules)
         self._anatomy = anatomy
         self._watched: set[Key] = set()
         """The entries that are read in full at every check."""
-        self._helpers: dict[Key, object] = {}
-        """The helper in each attribute that holds one."""
         self.verifies_all = False
         for key, _ in self._entries():
             self.accept(key)
 
-    def accept(self, key: Key) -> None:
-        """Also accept the fields, if the entry holds a helper."""
-        super().accept(key)
-        if self._helpers.pop(key, None) is not None:
-            self._seen = {one: seen for one, seen in self._seen.items() if not (one.field and one[:3] == key[:3])}
-        if not (key.field or key.is_buffer) and is_helper_class(type(helper := self.get(key))):  # type: ignore[arg-type]
-            self._helpers[key] = helper
-            for field, _ in _fields(key, helper):
-                self.accept(field)
-
     def attach_objects(self, graph: ObjectGraph) -> None:
-        """Let a graph watch the objects on the model, because not all their parts go back to the chief."""
+        """Let a graph watch the objects on the model, whose attributes do not go back to the chief."""
         for key, value in self._entries():
-            if not (key.is_buffer or isinstance(value, torch.Tensor | np.ndarray)):
-                graph.attach(key, self.owner_of(key), key.name, self.name_of(key))
+            if not (key[1] or isinstance(value, torch.Tensor | np.ndarray)):
+                graph.attach(key, self.module_of(key), key[2], self.name_of(key))
         self.attach_hooks(graph)
 
-    def holds(self, thing: object, name: str | None) -> bool:
-        """Return whether the changes to an object, or to its attribute `name`, go back to the chief."""
-        if name is not None and any(thing is helper for helper in self._helpers.values()):
-            return is_data(vars(thing).get(name))
+    def holds(self, thing: object) -> bool:
+        """Return whether an object is part of an entry, so that its changes go back to the chief."""
         return any(seen.snapshot is not None and seen.snapshot.holds_any([id(thing)]) for seen in self._seen.values())
 
     def accept_holders(self, changed: Collection[int]) -> None:
         """Call `accept` for each entry that holds an object whose `id` is in `changed`."""
-        for key, seen in list(self._seen.items()):
-            is_helper = key in self._helpers and id(seen.value) in changed
-            if is_helper or (seen.snapshot is not None and seen.snapshot.holds_any(changed)):
+        for key, seen in self._seen.items():
+            if seen.snapshot is not None and seen.snapshot.holds_any(changed):
                 self.accept(key)
 
     def _snapshot(self, key: Key, value: object) -> Snapshot:
@@ -280,14 +247,6 @@ class WorkerState(ModelState):
             )
         self._watched.add(key)
         return True
-
-
-_new_key = functools.partial(tuple.__new__, Key)
-"""Creates a `Key` without running Python code, because each batch lists all entries."""
-
-
-def _fields(key: Key, helper: object) -> list[tuple[Key, object]]:
-    return [(Key(key.module, False, key.name, name), one) for name, one in vars(helper).items() if is_data(one)]
 
 
 def _can_be_overwritten(value: object) -> bool:

@@ -22,7 +22,7 @@ from typing import cast
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch import Tensor
+from torch import Tensor, nn
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch.pool.anatomy import is_record
@@ -63,7 +63,7 @@ class Totals:
         """Return the entry to rehearse and its value for that, or None if the suspect has become something else."""
         name = min(self._suspects, key=lambda one: self._suspects[one][1])  # A count is the likeliest total.
         key, size = self._suspects.pop(name)
-        if key._replace(field="") not in state.values() or state.name_of(key) != name:
+        if key not in state.values() or state.name_of(key) != name:
             self._decided.discard(name)  # The model's structure has changed, so start again.
             self._rises[name] = 0
             return None
@@ -89,13 +89,13 @@ class Totals:
         shifted, self._shifted = self._shifted, None
         for key, change in changes.items():
             name = state.name_of(key)
-            owner = state.owner_of(key)
-            if _is_metric(owner):
+            module = state.module_of(key)
+            if _is_metric(module):
                 raise _total_error(name.rpartition(".")[0])
             if key == shifted and self._is_total(key, state, changes, loss):
                 self._suspects[name] = key, min(self._offset, 1)  # A loop that tries again must get the same error.
                 raise _total_error(name, "" if self._offset else _FOR_A_LIST)
-            if name not in self._decided and not _keeps_averages(owner):
+            if name not in self._decided and not _keeps_averages(module):
                 self._record(key, name, state.get(key), change.value)
 
     def _record(self, key: Key, name: str, old: object, new: object) -> None:
@@ -130,7 +130,7 @@ class Totals:
         offsets = {
             other: 0
             for other, change in changes.items()
-            if _size(change.value) > 1 and not _keeps_averages(state.owner_of(other))
+            if _size(change.value) > 1 and not _keeps_averages(state.module_of(other))
         }
         offsets[key] = self._offset
         return all(
@@ -146,14 +146,14 @@ def _total_error(name: str, advice: str = "") -> InvalidArgumentError:
     )
 
 
-def _is_metric(owner: object) -> bool:
-    """Return whether an entry's owner is a torchmetrics `Metric`, whose state always accumulates."""
-    return isinstance(owner, getattr(sys.modules.get("torchmetrics"), "Metric", ()))
+def _is_metric(module: nn.Module) -> bool:
+    """Return whether a module is a torchmetrics `Metric`, whose state always accumulates."""
+    return isinstance(module, getattr(sys.modules.get("torchmetrics"), "Metric", ()))
 
 
-def _keeps_averages(owner: object) -> bool:
-    """Return whether an entry's owner has a momentum, like `BatchNorm`. Moving averages do not need every batch."""
-    return "momentum" in getattr(owner, "__dict__", ())
+def _keeps_averages(module: nn.Module) -> bool:
+    """Return whether a module has a momentum, like `BatchNorm`. Its moving averages do not need every batch."""
+    return "momentum" in vars(module)
 
 
 def _is_numeric(value: object) -> bool:

@@ -33,8 +33,9 @@ In that step, the worker checks the model's buffers and attributes for changes m
 """
 _LOST_WRITE = (
     f"loss_of updates {{name}}, but each worker has its own copy, so your process would miss the updates. {CURE}. "
-    "If the loss needs this state, as with a memory bank, keep it in a buffer or attribute of the model. Create "
-    "random generators before the loop, and keep timers in local variables"
+    "If the loss needs this state, as with a moving average or a memory bank, keep the value itself in a buffer or "
+    "attribute of the model, not in a helper object. Create random generators before the loop, and keep timers in "
+    "local variables"
 )
 
 
@@ -159,7 +160,7 @@ class Job(AbstractJob):
         anatomy = GuardedAnatomy(self.rules())
         graph = ObjectGraph(self._mirror.function, "loss_of", anatomy, self._model.modules.values())
         self._state.attach_objects(graph)
-        return Guard(graph, self._mirror, _LOST_WRITE, self._state.holds)
+        return Guard(graph, self._mirror.layout, _LOST_WRITE, self._state.holds)
 
     def run(self, task: Task) -> Answer:
         before = self._identities()
