@@ -106,14 +106,6 @@ def num_users(tensor: Tensor) -> int:
     return count - 1  # Do not count the local variable `storage`.
 
 
-_set_access_error = _function("_C._set_storage_data_ptr_access_error_msg", "keyed and sharded tables")
-
-
-def forbid_access(tensor: Tensor, message: str) -> None:
-    """Make each tensor on this storage raise `RuntimeError` when it is used. The memory stays allocated."""
-    _set_access_error(_handle_of(tensor.untyped_storage()), message)
-
-
 _lazy_clone = _function("_lazy_clone", "sparsify")
 
 

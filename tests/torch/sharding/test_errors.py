@@ -283,16 +283,13 @@ def test_saved_tensors_that_training_has_made_inconsistent_raise():
 
 
 @on_ranks
-def test_views_of_saved_tensors_raise_and_a_failed_save_leaves_the_earlier_file():
+def test_failed_save_leaves_the_earlier_file():
     wrapper = wrap()
     with wrapper.gathered():
         kept = wrapper.state_dict()
-        rows = next(iter(kept.values())).data[1:]
     with tempfile.NamedTemporaryFile() as file:
         torch.save(kept, file.name)
         train(wrapper, gqt.optim.SGD(wrapper.parameters()))
         with rejects("outdated copy of table.weight"):
             torch.save(kept, file.name)
         assert torch.load(file.name).keys() == kept.keys()
-    with pytest.raises(RuntimeError, match=r"view of an outdated copy of table\.weight"):
-        rows.sum()

@@ -54,6 +54,22 @@ def test_kept_handle_reads_current_rows(compare, handle, of):
     assert ("its exp_avg" if of == "moment" else "data_ptr()") in " ".join(str(gqt.explain()).split())
 
 
+VIEWS = {"data": lambda one: one.data, "flat": lambda one: one.detach().view(-1), "row": lambda one: one.data[0]}
+
+
+@pytest.mark.parametrize("view", VIEWS)
+@pytest.mark.parametrize("is_trained", [False, True])
+def test_address_of_a_kept_view_reads_current_rows(compare, view, is_trained):
+    @compare
+    def program(run):
+        if is_trained:
+            run.train()
+        kept = VIEWS[view](run.model.weight)
+        address = kept.data_ptr()
+        run.train(defers=False)
+        return read_address(address)
+
+
 def test_address_still_reads_current_rows_after_a_save_and_a_collection(compare):
     @compare
     def program(run):

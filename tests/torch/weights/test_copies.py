@@ -23,6 +23,13 @@ def start():
     return model, lambda: step(keeping.IDS)
 
 
+def running_thread():
+    """Return an executor whose thread exists already, like one that is in the middle of a save."""
+    executor = ThreadPoolExecutor(1)
+    executor.submit(int).result()
+    return executor
+
+
 def outdated():
     return pytest.raises(gq.InvalidArgumentError, match=r"outdated copy .* copy\.deepcopy")
 
@@ -80,14 +87,14 @@ def test_kept_state_dict_raises_once_the_table_has_changed(change, mode):
 
 def test_state_dict_that_a_profiler_holds_raises_too():
     model, step = start()
-    best = model.state_dict()
+    best, thread = model.state_dict(), running_thread()
     with torch.profiler.profile(record_shapes=True, profile_memory=True, with_stack=True, acc_events=True):
         best["0.weight"].sum()
         step()
     with outdated():
         best["0.weight"].sum()
     keeping.assert_same(keeping.saved(best), model.state_dict())
-    with ThreadPoolExecutor(1) as thread:
+    with thread:
         thread.submit(copy.deepcopy, best).result()
 
 
@@ -139,8 +146,8 @@ READS = {
 def test_background_copy_works_although_a_step_overtakes_it(read):
     model, step = start()
     state, snapshot = model[0].state_dict(), copy.deepcopy(model[0].state_dict())
-    step()
-    with ThreadPoolExecutor(1) as thread:
+    with running_thread() as thread:
+        step()
         keeping.assert_same(thread.submit(READS[read], state).result(), snapshot)
     with outdated():
         READS[read](state)
@@ -178,6 +185,15 @@ def test_state_dict_raises_after_training_in_a_thread():
         copy.deepcopy(best)
 
 
+@pytest.mark.parametrize("read", READS)
+def test_thread_that_starts_after_the_step_cannot_read_the_old_rows(read):
+    model, step = start()
+    kept = model.state_dict()
+    step()
+    with ThreadPoolExecutor(1) as thread, outdated():
+        thread.submit(READS[read], kept).result()
+
+
 def test_detached_tensors_expire_without_a_search_of_the_heap():
     model, step = start()
     kept = keeping.WAYS_TO_KEEP["detached"](model.state_dict())
@@ -192,40 +208,12 @@ def test_detached_tensors_expire_without_a_search_of_the_heap():
     keeping.assert_same(keeping.saved(kept), model.state_dict())
 
 
-VIEWS = {"data": lambda rows: rows.data, "slice": lambda rows: rows[1:], "view of a view": lambda rows: rows.T[0].data}
-
-
-@pytest.mark.parametrize("view", VIEWS)
-@pytest.mark.parametrize("keeps_entry", [False, True])
-def test_view_of_an_entry_raises_once_the_table_has_changed(view, keeps_entry):
+def test_embedding_on_an_entry_outlives_the_keyed_tables_next_step():
     model, step = start()
     state = model.state_dict()
-    expected = state["0.weight"].clone()
-    kept = VIEWS[view](state["0.weight"])
-    assert kept.equal(VIEWS[view](expected))
-    if not keeps_entry:
-        del state
-    with mock.patch.object(gc, "get_objects", wraps=gc.get_objects) as search:
-        step()
-    search.assert_not_called()
-    for use in kept.sum, kept.clone, kept.numpy, kept.tolist, kept.zero_:
-        with pytest.raises(RuntimeError, match=r"view of an outdated copy .* copy\.deepcopy"):
-            use()
-    if keeps_entry:
-        keeping.assert_same(keeping.saved(state), model.state_dict())
-        with ThreadPoolExecutor(1) as thread:
-            assert thread.submit(state["0.weight"].clone).result().equal(expected)
-
-
-def test_failed_save_of_views_leaves_the_earlier_file(tmp_path):
-    model, step = start()
-    kept = {"model": {key: value.data for key, value in model.state_dict().items()}}
-    torch.save(kept, path := tmp_path / "model.pt")
-    before = path.read_bytes()
+    exported, expected = torch.nn.Embedding.from_pretrained(state["0.weight"]), state["0.weight"].clone()
     step()
-    with pytest.raises(RuntimeError, match="outdated copy"):
-        torch.save(kept, path)
-    assert path.read_bytes() == before
+    assert exported(torch.arange(len(expected))).equal(expected)
 
 
 def start_adagrad():

@@ -30,7 +30,7 @@ from gradquorum.torch.patches import SWAP_TENSORS, TO_DLPACK, Function, Patches
 from gradquorum.torch.report import ledger
 from gradquorum.torch.weights.addresses import watch_parameters
 from gradquorum.torch.weights.cuda_graphs import watch_cuda_graphs
-from gradquorum.torch.weights.state_dicts import save_and_track
+from gradquorum.torch.weights.state_dicts import save_and_track, track
 
 if TYPE_CHECKING:
     from gradquorum.torch.automatic.takeover import Takeover
@@ -73,7 +73,7 @@ class _Switch:
         watch_cuda_graphs(self._patches)
         # A table is a plain parameter before its first step and after an evaluation, which is when programs save it.
         if _compat.SAVE_METHOD in vars(torch.nn.Module):
-            self._patches.wrap(torch.nn.Module, _compat.SAVE_METHOD, functools.partial(save_and_track, LARGE))
+            self._patches.wrap(torch.nn.Module, _compat.SAVE_METHOD, functools.partial(save_and_track, track, LARGE))
         if defers:
             watch_parameters(self._patches, LARGE)
         for kind in Adam, Adagrad, SGD, SparseAdam:  # AdamW inherits Adam's step.
@@ -181,9 +181,9 @@ def enable(*, defer: bool = True, quiet: bool = False) -> AbstractContextManager
 
     * While a table is being trained, its weight and its gradient are tensor subclasses, so `type(weight)` changes.
       So does the type of its tensor in a `state_dict` that you keep during training.
-    * `enable` notices ``weight.data_ptr()``, and then keeps that table up to date. An address can show out-of-date
-      rows if you took it before `enable`, or from another tensor, such as ``weight.data``, or from the storage
-      of a table that is not yet being trained.
+    * `enable` notices ``weight.data_ptr()``, and then keeps that table up to date. If you take the address of a
+      view or a storage instead, keep that object while you use the address. One from before `enable` can show
+      out-of-date rows.
     * `enable` patches `to_dlpack` in the globals of every module, which covers imports. If you stored that function
       elsewhere before calling `enable`, it can export out-of-date rows.
     * `torch.compile`, TorchScript or `disable` can raise while another thread uses a table. A second thread can also

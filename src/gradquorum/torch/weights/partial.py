@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Any, NamedTuple, NoReturn, Protocol, Self, SupportsIndex
 
 import torch
@@ -57,15 +57,15 @@ class Outdated(NamedTuple):
     values: Tensor
     trainer: threading.Thread
     """The thread that changed the table."""
+    others: Container[threading.Thread]
+    """The other threads that existed then."""
     for_saving: Callable[[bool], Tensor | None]
     """Returns the current values if it can. Its argument says whether this is a background thread."""
 
     def read(self, *, is_pickled: bool = False) -> Tensor | None:
         """Return the values for this thread, or None. A background thread may have got the copy when it was current."""
         reader = threading.current_thread()
-        is_background = reader is not self.trainer and (
-            self.trainer.is_alive() or reader is not threading.main_thread()
-        )
+        is_background = reader in self.others and (self.trainer.is_alive() or reader is not threading.main_thread())
         if is_pickled and (current := self.for_saving(is_background)) is not None:
             return current
         return self.values if is_background else None

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import gc
 import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
@@ -16,6 +15,7 @@ from contextvars import ContextVar
 import torch
 from torch import Tensor, nn
 
+from gradquorum.core.system.heap import live_instances
 from gradquorum.torch import _compat
 from gradquorum.torch.kernels.choice import is_large_matrix
 from gradquorum.torch.patches import SWAP_TENSORS, Function, Patches
@@ -53,6 +53,35 @@ def track(tensor: Tensor) -> Tensor:
     return tensor
 
 
+def watch_detach(tensor: Tensor, notify: Callable[[Tensor], object]) -> None:
+    """Pass each result of a plain tensor's `detach` to `notify`. Programs often detach a `state_dict` to keep it."""
+    # A strong reference would form a cycle. `spare` serves if Python frees a temporary tensor before the call.
+    reference, spare = weakref.ref(tensor), memory_of(tensor)
+
+    def detach() -> Tensor:
+        source = reference()
+        view = Tensor.detach(spare if source is None else source)
+        notify(view)
+        return view
+
+    if type(tensor) is Tensor and vars(tensor).keys() <= {"detach"}:
+        tensor.__dict__ = _Unsaved(detach=detach)
+
+
+class _Unsaved(dict[str, object]):
+    """The attributes of a watched tensor. They hide its `detach` from PyTorch's pickling and copying."""
+
+    def __bool__(self) -> bool:
+        return bool(self.keys() - {"detach"})
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return dict, ([(name, value) for name, value in self.items() if name != "detach"],)
+
+
+def _track_with_detached(tensor: Tensor) -> None:
+    watch_detach(track(tensor), _track_with_detached)
+
+
 def tracked(storage_id: int | None = None) -> list[tuple[Tensor, Record]]:
     """Return the recorded tensors of one storage, or of all storages."""
     found = []
@@ -63,9 +92,15 @@ def tracked(storage_id: int | None = None) -> list[tuple[Tensor, Record]]:
 
 
 def save_and_track(
-    min_size: int, original: Function, module: nn.Module, destination: dict[str, object], prefix: str, keep_vars: bool
+    notify: Callable[[Tensor], object],
+    min_size: int,
+    original: Function,
+    module: nn.Module,
+    destination: dict[str, object],
+    prefix: str,
+    keep_vars: bool,
 ) -> None:
-    """Add a module's own entries to a `state_dict`, and track the matrices that `enable` may sparsify later."""
+    """Add a module's own entries to a `state_dict`, and pass those of large matrices to `notify`."""
     original(module, destination, prefix, keep_vars)
     if torch.compiler.is_compiling():
         return
@@ -73,23 +108,20 @@ def save_and_track(
         if type(member) is nn.Parameter and is_large_matrix(member, min_size):
             entry = destination.get(prefix + name)
             if type(entry) is Tensor:
-                track(entry)
+                notify(entry)
 
 
 @contextlib.contextmanager
 def tracking() -> Iterator[None]:
-    """Return a context manager in which `state_dict` tracks all matrices."""
+    """Return a context manager in which `state_dict` tracks all matrices, and the results of their `detach`."""
     with Patches() as patches:
         if _compat.SAVE_METHOD in vars(nn.Module):
-            patches.wrap(nn.Module, _compat.SAVE_METHOD, functools.partial(save_and_track, 0))
+            patches.wrap(nn.Module, _compat.SAVE_METHOD, functools.partial(save_and_track, _track_with_detached, 0))
         yield
 
 
-def entries_showing(memory: Tensor, *, with_views: bool) -> list[Tensor]:
-    """Return the tensors that `state_dict` has handed out for a weight that had this memory.
-
-    With `with_views`, also return the other plain tensors that show all of it, such as the results of `detach`.
-    """
+def entries_showing(memory: Tensor, *, may_be_untracked: bool) -> list[Tensor]:
+    """Return the tensors that `state_dict` has handed out for a weight that had this memory."""
 
     def showing(tensors: Iterable[object]) -> dict[int, Tensor]:
         plain = [one for one in tensors if isinstance(one, Tensor) and not isinstance(one, nn.Parameter)]
@@ -98,14 +130,10 @@ def entries_showing(memory: Tensor, *, with_views: bool) -> list[Tensor]:
         return {id(one): one for one in sharing if memory_of(one).is_set_to(memory)}
 
     entries = showing(tensor for tensor, _ in tracked(id(memory.untyped_storage())))
-    if _compat.num_users(memory) > 1 + len(entries):
+    if may_be_untracked and _compat.num_users(memory) > 1 + len(entries):
         # Nothing tracks a `state_dict` from before the model was wrapped. But PyTorch marks the dict itself.
-        things = gc.get_objects()
-        states = [one for one in things if type(one) is OrderedDict and hasattr(one, _compat.METADATA)]
+        states = [one for one in live_instances(OrderedDict) if _compat.METADATA in vars(one)]
         entries |= showing(value for state in states for value in list(state.values()))
-        if with_views:
-            entries |= showing(one for one in things if type(one) is Tensor and one is not memory)
-        del things  # The list may contain this frame, and that cycle would keep every object alive.
     return list(entries.values())
 
 
