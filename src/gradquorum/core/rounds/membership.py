@@ -6,13 +6,14 @@
 from __future__ import annotations
 
 import itertools
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from gradquorum.core.errors import InvalidArgumentError, UnavailableError, one_line
 from gradquorum.core.rounds.log import Log
 from gradquorum.core.rounds.quorum import LiveQuorum, Quorum
+from gradquorum.core.rounds.repeats import Repeats
 from gradquorum.core.values.text import in_digits
 
 Worker = int | str
@@ -73,19 +74,7 @@ class Membership:
         """
         self._restarting: dict[Worker, None] = {}
         """The workers whose death the chief knows. An epoch waits for them to join again, instead of raising again."""
-        self._repeats: dict[Worker, int | None] = {}
-        """Where each worker finished an interrupted epoch, or None until it has.
-
-        The chief may restart all workers, and not only the dead. One that then finishes at the same position has
-        repeated that epoch. If it counted for the next one, that could end before the worker has joined. A
-        repeat may come after the epoch has ended, so the entries outlast it.
-        """
-        self._num_restarts = Counter[Worker]()
-        """How many of the chief's errors may still be followed by such a repeat."""
-        self._epoch = 0
-        """The chief's number for the current epoch."""
-        self._newcomers: set[Worker] = set()
-        """The workers that were started in the current epoch, so that they cannot be repeating an earlier one."""
+        self._repeats = Repeats()
         self.num_live = 0
         self.num_left = 0
         """The number of workers that have left. While it is 0, every valid quorum can be reached."""
@@ -137,11 +126,11 @@ class Membership:
         self._set(worker, False, log, deferred)
 
     def _finish(self, worker: Worker, seen: int, position: int, log: Log, deferred: Log) -> None:
-        is_repeat = self._use_repeat(worker, seen)
+        is_repeat = self._repeats.note_finish(worker, seen)
         self._finished_at[worker] = position
         if not is_repeat:
             if self._dead:  # The chief may restart this worker together with the dead ones.
-                self._repeats[worker] = position
+                self._repeats.positions[worker] = position
             count = self.finishes.get(worker, 0)
             earlier, died_at = self._before_death.get(worker, (0, position))
             if position > died_at:
@@ -154,32 +143,10 @@ class Membership:
             others = {other: is_live for other, is_live in self.all.items() if other != worker}
             self.replace(others, self.finishes, log, deferred)
 
-    def _use_repeat(self, worker: Worker, seen: int) -> bool:
-        """Return whether a finish at the position `seen` repeats an interrupted epoch."""
-        is_newcomer = worker in self._newcomers
-        self._newcomers.discard(worker)
-        if worker in self._repeats and self._repeats[worker] is None:
-            self._repeats[worker] = seen
-            return False
-        if not seen:  # The worker has no batches at all, or the chief has given them up.
-            return False
-        is_repeat = self._repeats.get(worker) == seen
-        if is_repeat and is_newcomer:  # The real repeat may still come.
-            return False
-        if is_repeat and self._num_restarts[worker] > 1:
-            self._num_restarts[worker] -= 1
-        else:
-            self._forget_repeats(worker)
-        return is_repeat
-
-    def _forget_repeats(self, worker: Worker) -> None:
-        self._repeats.pop(worker, None)
-        self._num_restarts.pop(worker, None)
-
     def note_start(self, worker: Worker, epoch: int) -> None:
         """Record that a worker's thread or process was started during the chief's epoch with this number."""
-        if epoch == self._epoch and worker not in self.finishes:
-            self._newcomers.add(worker)
+        if worker not in self.finishes:
+            self._repeats.note_start(worker, epoch)
 
     def _set(self, worker: Worker, is_live: bool, log: Log, deferred: Log, num_finishes: int = 0) -> None:
         # Commit.
@@ -205,8 +172,8 @@ class Membership:
             self._dead[worker] = None
             if worker in self.finishes:
                 del self.finishes[worker]
-            if worker in self._repeats:
-                self._repeats[worker] = None
+            if worker in self._repeats.positions:
+                self._repeats.positions[worker] = None
         if log.num_from_departed is not None and worker in log.by_worker:
             log.num_from_departed -= change * log.by_worker[worker]
         if deferred.num_from_departed is not None and worker in deferred.by_worker:
@@ -230,7 +197,7 @@ class Membership:
             return False
         finishes = {worker: count - 1 for worker, count in self.finishes.copy().items() if count > 1}
         earlier = {worker: (count - 1, at) for worker, (count, at) in self._before_death.copy().items() if count > 1}
-        self._before_death, self._epoch = earlier, next_epoch
+        self._before_death, self._repeats.epoch = earlier, next_epoch
         self.replace(dict.fromkeys(finishes, False), finishes, log, deferred)
         return True
 
@@ -255,18 +222,18 @@ class Membership:
     ) -> None:
         """Let the epoch wait for the `dead` workers, and allow each worker in `repeating` to run it once more."""
         self.allow_repeats(repeating, positions)
-        self._num_restarts.update(worker for worker in repeating if worker in self.finishes)
+        self._repeats.note_restarts(worker for worker in repeating if worker in self.finishes)
         self._restarting |= dict.fromkeys(dead)
 
     def allow_repeats(self, workers: Iterable[Worker], positions: Mapping[Worker, int]) -> None:
         """Allow each of these workers to run the epoch once more, without counting for the next one."""
         for worker in workers:
             if worker not in self.finishes:
-                self._repeats[worker] = None
+                self._repeats.positions[worker] = None
             elif self._live[worker] and worker in self._finished_at:  # Its position may be in a later epoch.
-                self._repeats[worker] = self._finished_at[worker]
+                self._repeats.positions[worker] = self._finished_at[worker]
             else:
-                self._repeats[worker] = positions.get(worker)
+                self._repeats.positions[worker] = positions.get(worker)
 
     @property
     def lacks_workers(self) -> bool:
@@ -283,10 +250,10 @@ class Membership:
         self._finished_at, self._before_death = {}, {}
 
     def note_rollback(self, workers: Iterable[Worker]) -> None:
-        """Forget where these workers finished an earlier epoch, because they must train up to there again."""
+        """Record that the positions of these workers have gone back."""
         for worker in workers:
-            if worker not in self.finishes and self._repeats.get(worker) is not None:
-                self._forget_repeats(worker)
+            if worker not in self.finishes:
+                self._repeats.note_rollback(worker)
 
     def replace(self, workers: dict[Worker, bool], finishes: Mapping[Worker, int], log: Log, deferred: Log) -> None:
         """Replace all workers. `workers` maps each new worker to whether it is live."""
