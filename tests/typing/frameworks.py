@@ -27,8 +27,11 @@ gq.SparseSpec(weight.dtype, weight.shape)
 gq.shared_table(table.shape, table.dtype, consistent=True)[jnp.array([0])] = weight[:1]
 
 keyed = gq.torch.KeyedEmbedding.from_pretrained([7], weight[:1], dtype=torch.float32)
-assert_type(keyed.forward([7]), torch.Tensor)
-assert_type(gq.torch.KeyedEmbeddingBag(2).forward(torch.tensor([7]), [0]), torch.Tensor)
+assert_type(keyed.forward(torch.tensor([7])), torch.Tensor)
+assert_type(gq.torch.KeyedEmbeddingBag(2).forward(torch.tensor([7]), torch.tensor([0])), torch.Tensor)
+keyed([7])
+keyed.assign(7, [1.0, 2.0])
+assert 7 in keyed
 keyed.remove({7})
 model = torch.nn.Embedding(5, 2)
 group, params = gq.torch.make_parameters(model, gq.optim.SGD(0.1), init={"weight": weight}, order="worker")

@@ -1,6 +1,6 @@
 """A typed PyTorch program that subclasses our modules and optimizers, checked by mypy --strict."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Self
 
 import torch
@@ -8,24 +8,29 @@ from torch import Tensor
 
 import gradquorum as gq
 from gradquorum.torch import optim
+from gradquorum.typing import TensorLike
+
+
+def hashed(ids: object) -> Tensor:
+    return torch.as_tensor(ids) % 97
 
 
 class Hashed(gq.torch.KeyedEmbedding):
     @classmethod
-    def from_pretrained(cls, ids: Tensor, rows: Tensor, *, freeze: bool = False, **options: int) -> Self:
-        return super().from_pretrained(ids % 97, rows, freeze=freeze, **options)
+    def from_pretrained(cls, ids: TensorLike, rows: TensorLike, *, freeze: bool = False, **options: object) -> Self:
+        return super().from_pretrained(hashed(ids), rows, freeze=freeze, **options)
 
     def forward(self, input: Tensor) -> Tensor:
         return super().forward(input % 97)
 
-    def contains(self, ids: Tensor) -> Tensor:
-        return super().contains(ids % 97)
+    def contains(self, ids: TensorLike) -> Tensor:
+        return super().contains(hashed(ids))
 
-    def assign(self, ids: Tensor, rows: Tensor) -> None:
-        super().assign(ids % 97, rows)
+    def assign(self, ids: TensorLike, rows: TensorLike) -> None:
+        super().assign(hashed(ids), rows)
 
-    def remove(self, ids: Tensor) -> None:
-        super().remove(ids % 97)
+    def remove(self, ids: TensorLike | Iterable[int]) -> None:
+        super().remove(hashed(ids))
 
 
 class KeyedBag(gq.torch.KeyedEmbeddingBag):
