@@ -309,7 +309,7 @@ def test_timeout_explains_why_a_reused_thread_without_batches_is_awaited_after_a
         pool.submit(work, sync, 0, 1).result()
         apply_and_leave(sync, 1)
         apply_and_leave(sync, 2)
-        with pytest.raises(gq.DeadlineExceededError, match=r"twice at one position counts once.*start 0$"):
+        with pytest.raises(gq.DeadlineExceededError, match=r"twice at one position may count once.*leave.*start 0$"):
             sync.run(None, timeout=0.05)
         pool.submit(work, sync, 0, 1).result()
     assert sync.run(None, timeout=TIMEOUT) == 0

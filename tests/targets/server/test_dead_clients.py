@@ -213,6 +213,18 @@ def test_joining_as_a_worker_active_in_another_process_is_logged(server, name, c
     kill(process)
 
 
+@pytest.mark.parametrize(("reads_position", "num_live"), [(True, 1), (False, 0)], ids=["late restart", "giving up"])
+def test_late_restart_without_batches_does_not_finish_its_namesake(server, name, reads_position, num_live):
+    acc = gq.SparseConditionalAccumulator("float32", (5, 1), name, target=server.address)
+    process, connection = start_connected(children.be_worker, server.address, name, 0)
+    assert hear(connection) == "joined"
+    with acc.worker(0) as worker:
+        if reads_position:
+            assert worker.position == 0
+    assert acc.num_workers == num_live
+    kill(process)
+
+
 def test_worker_raises_if_another_process_keeps_applying_under_its_name(server, name):
     acc = gq.SparseConditionalAccumulator("float32", (5, 1), name, "sum", "SUM", target=server.address)
     process, connection = start_connected(children.be_worker, server.address, name, 0)
