@@ -96,6 +96,19 @@ def test_detached_tensors_raise_once_the_table_has_changed(kind):
 
 
 @support.on_ranks
+def test_plain_dict_from_before_the_wrapper_and_its_later_views_raise():
+    model = keeping.make_model("dense")
+    kept = dict(model.state_dict())
+    wrapper, step = wrap(model)
+    with wrapper.gathered():
+        detached = kept["0.weight"].detach()
+    step(keeping.IDS)
+    for tensor in kept["0.weight"], detached:
+        with rejects("outdated"):
+            tensor.sum()
+
+
+@support.on_ranks
 def test_writes_to_a_sharded_table_and_to_its_copy_are_not_lost_in_silence():
     model = keeping.make_model("dense")
     kept = model.state_dict()

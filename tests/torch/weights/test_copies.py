@@ -1,5 +1,6 @@
 """The `state_dict` of a keyed table works until the table changes, and then raises or saves the current rows."""
 
+import argparse
 import copy
 import gc
 import threading
@@ -113,15 +114,24 @@ def test_state_dict_that_is_taken_once_saves_the_current_model_each_time(in_back
 def test_background_save_that_a_step_overtakes_holds_one_state(num_before):
     model = gqt.KeyedEmbedding(2)
     step = keeping.stepper(model, gqt.optim.SGD(model.parameters(), 0.1))
-    state = model.state_dict()
-    keys = list(state)
+    entries = list(model.state_dict().items())
+    meeting = threading.Barrier(2, timeout=60)
+
+    class Pause:
+        def __reduce__(self):
+            meeting.wait()
+            meeting.wait()
+            return set, ()
+
+    state = dict([*entries[:num_before], ("pause", Pause()), *entries[num_before:]])
     with ThreadPoolExecutor(1) as thread:
         for count in 1, 2:  # The tensors are plain in the first save, and have expired in the second.
             before = copy.deepcopy(model.state_dict())
-            first = thread.submit(keeping.saved, {key: state[key] for key in keys[:num_before]}).result()
+            saving = thread.submit(keeping.saved, state)
+            meeting.wait()
             step(torch.arange(3 * count))
-            rest = thread.submit(keeping.saved, {key: state[key] for key in keys[num_before:]}).result()
-            keeping.assert_same(first | rest, before if num_before else model.state_dict())
+            meeting.wait()
+            keeping.assert_same(saving.result(), before)
 
 
 def test_saves_beside_the_training_can_be_loaded():
@@ -206,6 +216,69 @@ def test_detached_tensors_expire_without_a_search_of_the_heap():
         with outdated():
             tensor.sum()
     keeping.assert_same(keeping.saved(kept), model.state_dict())
+
+
+def start_numbered():
+    """Return a keyed table, and a step that trains each given id's row to equal that id. Old ids are evicted."""
+    table = gqt.KeyedEmbedding(1, init=None, evict_after=2)
+    optimizer = gqt.optim.SGD(table.parameters(), 1)
+
+    def step(*ids):
+        optimizer.zero_grad()
+        (-table(torch.tensor(ids))[:, 0] * torch.tensor(ids)).sum().backward()
+        optimizer.step()
+
+    step(1, 2)
+    step(3, 4)
+    return table, step
+
+
+PARTS = {
+    "converted": lambda state: {**state, "weight": state["weight"].half()},
+    "reordered": lambda state: dict(sorted(state.items(), reverse=True)),
+    "without the ages": lambda state: {key: state[key] for key in ("weight", "ids")},
+}
+
+
+@pytest.mark.parametrize("part", PARTS)
+def test_save_that_a_step_overtakes_pairs_each_id_with_its_row(part):
+    table, step = start_numbered()
+    kept = PARTS[part](table.state_dict())
+    with running_thread() as thread:
+        step(5, 6)
+        saved = thread.submit(keeping.saved, kept).result()
+    assert saved["weight"][:, 0].tolist() == saved["ids"].tolist()
+
+
+def test_current_ids_are_not_saved_beside_converted_rows():
+    table, step = start_numbered()
+    kept = PARTS["converted"](table.state_dict())
+    step(5, 6)
+    with outdated():
+        keeping.saved(kept)
+
+
+def test_failed_save_of_a_record_leaves_the_earlier_file(tmp_path):
+    table, step = start_numbered()
+    kept = argparse.Namespace(rows=table.state_dict()["weight"])
+    torch.save(kept, path := tmp_path / "model.pt")
+    before = path.read_bytes()
+    step(5, 6)
+    with outdated():
+        torch.save(kept, path)
+    assert path.read_bytes() == before
+
+
+def test_entry_with_an_attribute_loads_with_weights_only():
+    rows = start_numbered()[0].state_dict()["weight"]
+    rows.note = "mine"
+    assert keeping.saved(rows).note == "mine"
+
+
+@pytest.mark.slow
+def test_compiled_code_can_detach_an_entry():
+    rows = start_numbered()[0].state_dict()["weight"]
+    assert torch.compile(lambda one: one.detach() * 2, backend="eager", fullgraph=True)(rows).equal(rows * 2)
 
 
 def test_embedding_on_an_entry_outlives_the_keyed_tables_next_step():

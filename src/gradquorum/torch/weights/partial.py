@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import hashlib
 import threading
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
+from contextvars import ContextVar
+from types import MappingProxyType
 from typing import Any, NamedTuple, NoReturn, Protocol, Self, SupportsIndex
 
 import torch
@@ -51,7 +54,15 @@ class InMemory(NamedTuple):
         pass
 
 
-class Outdated(NamedTuple):
+Reader = Callable[[], Mapping[str, Tensor]]
+"""Returns the current values of a keyed table's entries in a `state_dict`, by key. It returns none if they are gone."""
+
+CURRENT_VALUES: ContextVar[Mapping[Outdated, Tensor]] = ContextVar("current_values", default=MappingProxyType({}))
+"""What the running `torch.save` writes in place of some expired copies."""
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Outdated:
     """What an expired copy can still do."""
 
     values: Tensor
@@ -59,15 +70,15 @@ class Outdated(NamedTuple):
     """The thread that changed the table."""
     others: Container[threading.Thread]
     """The other threads that existed then."""
-    for_saving: Callable[[bool], Tensor | None]
-    """Returns the current values if it can. Its argument says whether this is a background thread."""
+    key: str
+    read_current: Reader | None
 
-    def read(self, *, is_pickled: bool = False) -> Tensor | None:
+    def read(self) -> Tensor | None:
         """Return the values for this thread, or None. A background thread may have got the copy when it was current."""
+        if (current := CURRENT_VALUES.get().get(self)) is not None:
+            return current
         reader = threading.current_thread()
         is_background = reader in self.others and (self.trainer.is_alive() or reader is not threading.main_thread())
-        if is_pickled and (current := self.for_saving(is_background)) is not None:
-            return current
         return self.values if is_background else None
 
 
@@ -211,7 +222,7 @@ class PartialTensor(Tensor):
         return self._memory("untyped_storage").untyped_storage()
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
-        if self.outdated and (values := self.outdated.read(is_pickled=True)) is not None:
+        if self.outdated and (values := self.outdated.read()) is not None:
             return values.__reduce_ex__(protocol)
         if not self.has_all_rows:
             self.reject("pickling")

@@ -59,6 +59,8 @@ def watch_detach(tensor: Tensor, notify: Callable[[Tensor], object]) -> None:
     reference, spare = weakref.ref(tensor), memory_of(tensor)
 
     def detach() -> Tensor:
+        if torch.compiler.is_compiling():
+            return spare.detach()
         source = reference()
         view = Tensor.detach(spare if source is None else source)
         notify(view)
@@ -75,11 +77,12 @@ class _Unsaved(dict[str, object]):
         return bool(self.keys() - {"detach"})
 
     def __reduce__(self) -> tuple[object, ...]:
-        return dict, ([(name, value) for name, value in self.items() if name != "detach"],)
+        return OrderedDict, ([(name, value) for name, value in self.items() if name != "detach"],)
 
 
-def _track_with_detached(tensor: Tensor) -> None:
-    watch_detach(track(tensor), _track_with_detached)
+def track_with_detached(tensor: Tensor) -> None:
+    """Like `track`, and also for each result of the tensor's `detach`."""
+    watch_detach(track(tensor), track_with_detached)
 
 
 def tracked(storage_id: int | None = None) -> list[tuple[Tensor, Record]]:
@@ -116,7 +119,7 @@ def tracking() -> Iterator[None]:
     """Return a context manager in which `state_dict` tracks all matrices, and the results of their `detach`."""
     with Patches() as patches:
         if _compat.SAVE_METHOD in vars(nn.Module):
-            patches.wrap(nn.Module, _compat.SAVE_METHOD, functools.partial(save_and_track, _track_with_detached, 0))
+            patches.wrap(nn.Module, _compat.SAVE_METHOD, functools.partial(save_and_track, track_with_detached, 0))
         yield
 
 
@@ -131,9 +134,12 @@ def entries_showing(memory: Tensor, *, may_be_untracked: bool) -> list[Tensor]:
 
     entries = showing(tensor for tensor, _ in tracked(id(memory.untyped_storage())))
     if may_be_untracked and _compat.num_users(memory) > 1 + len(entries):
-        # Nothing tracks a `state_dict` from before the model was wrapped. But PyTorch marks the dict itself.
-        states = [one for one in live_instances(OrderedDict) if _compat.METADATA in vars(one)]
-        entries |= showing(value for state in states for value in list(state.values()))
+        # Nothing tracks a `state_dict` from before the model was wrapped. But PyTorch marks the dict and its keys.
+        for state in live_instances(dict):
+            is_marked = type(state) is OrderedDict and _compat.METADATA in vars(state)
+            items = [(key, value) for key, value in list(dict.items(state)) if issubclass(type(value), Tensor)]
+            if found := [value for key, value in items if is_marked or (type(key) is str and key.endswith(".weight"))]:
+                entries |= showing(found)
     return list(entries.values())
 
 

@@ -14,9 +14,9 @@ pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("pooled")]
 KINDS = ["sparse", "keyed"]
 
 
-def start(model):
+def start(model, optimizer=None):
     is_on_meta = model[0].weight.is_meta
-    optimizer = gqt.optim.SGD(model.parameters(), 0.1)
+    optimizer = optimizer or gqt.optim.SGD(model.parameters(), 0.1)
     pool = gqt.WorkerPool(model, 0, batches_per_step=1, target=Target(1), optimizer=optimizer)
     if is_on_meta and not isinstance(model[0], gqt.KeyedEmbedding):
         model[0].reset_parameters()
@@ -84,6 +84,20 @@ def test_failed_save_leaves_the_earlier_file(kind, tmp_path):
         with pytest.raises(gq.InvalidArgumentError, match="outdated copy"):
             torch.save(kept, path)
     assert path.read_bytes() == before
+
+
+def test_optimizer_state_from_gathered_raises_after_a_step():
+    model = keeping.make_model("sparse")
+    optimizer = gqt.optim.Adagrad(model.parameters(), 0.1)
+    pool, step = start(model, optimizer)
+    with pool:
+        with pool.gathered():
+            kept = optimizer.state_dict()
+        with pool.gathered():
+            keeping.assert_same(keeping.saved(kept)["state"], optimizer.state_dict()["state"])
+        step(keeping.IDS)
+        with pytest.raises(gq.InvalidArgumentError, match="outdated copy"):
+            keeping.saved(kept)
 
 
 @pytest.mark.parametrize("keeps_state_dict", [False, True])

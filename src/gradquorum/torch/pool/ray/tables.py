@@ -79,6 +79,11 @@ class MovedTable(NamedTuple):
         """The optimizer's current state for this table."""
         return {} if self.optimizer is None else self.optimizer.state.get(self.weight, {})
 
+    @property
+    def state_columns(self) -> dict[str, torch.Tensor]:
+        """The entries of that state which have a value for each row."""
+        return {name: self.state[name] for name in self.rule.state_names if name in self.state}
+
 
 def choose_tables(model: Any, optimizers: Sequence[Any]) -> dict[str, MovedTable]:
     """Return the tables that belong on the shards, by parameter name.
@@ -215,6 +220,9 @@ class RayTables:
                     weight.passes_for_meta = False
                 if any(checksum_of(self.weights[name]) != saved[name] for name in saved):
                     self.round.store.saved_in = None
+                for name in coming:
+                    if self._tables[name].keying is None:  # A keyed table's optimizer does this itself.
+                        self._copies[name].add_optimizer_state(self._tables[name].state_columns)
                 self._scatter(coming)
                 self._is_gathered = was_gathered
 
