@@ -17,6 +17,7 @@ pytestmark = [
     pytest.mark.usefixtures("preloaded_torch"),
     pytest.mark.linux,
     pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),
+    pytest.mark.filterwarnings("ignore:Failing to pass a value to the .type_params."),  # PyG causes it on Python 3.14.
 ]
 NUM_NODES, NUM_RELATIONS, BATCHES_PER_STEP, RATE = 20, 4, 3, 0.05
 _generator = torch.Generator().manual_seed(0)
