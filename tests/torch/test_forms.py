@@ -79,6 +79,7 @@ def test_unwrapping_a_usual_tensor_raises_no_slow_exception(convert):
 
 
 @pytest.mark.slow
+@pytest.mark.xfail(torch.__version__ < "2.12", reason="the compiler of PyTorch 2.11 cannot create any msgspec.Struct")
 def test_compiled_group_apply_gives_no_warning_about_a_cache():
     torch.compiler.reset()
     with gq.AccumulatorGroup({"a": gq.SparseSpec("float32", SHAPE)}) as group:

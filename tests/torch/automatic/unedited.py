@@ -269,6 +269,8 @@ MODES = {
     "saved_tensor_hooks": torch.autograd.graph.save_on_cpu,
     "profiler": lambda: torch.autograd.profiler.profile(record_shapes=True),
 }
+if torch.__version__ < "2.12":  # PyTorch's own Adam fails there, so there is nothing to compare with.
+    del MODES["default_meta"]
 
 
 def train_under(mode, run):
