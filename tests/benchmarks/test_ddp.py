@@ -19,9 +19,9 @@ def test_ratios_are_computed_within_each_turn():
     assert cells == {"vs. tuned": "6.00 (5.00-8.00)"}
 
 
+@pytest.mark.soak_only
 @pytest.mark.frameworks
 @pytest.mark.linux
-@pytest.mark.one_case
 def test_each_variant_updates_and_exchanges_as_its_name_says(monkeypatch):
     monkeypatch.setattr(Case, "num_steps", lambda *_: 3)
     with Launcher() as launcher:

@@ -27,9 +27,9 @@ def test_program_left_to_pytorch_shows_the_speedup_and_the_extra_final_peak():
     assert [figure.median for figure in figures] == [4, 2, 5]
 
 
+@pytest.mark.soak_only
 @pytest.mark.frameworks
 @pytest.mark.linux
-@pytest.mark.one_case
 @pytest.mark.parametrize(
     "case",
     [pytest.param(one, marks=pytest.mark.representative) if one == "copies" else one for one in bench_overhead.CASES],

@@ -53,6 +53,7 @@ def test_no_held_out_example_is_trained_on(monkeypatch):
     assert len(np.unique(pairs[:, 0] << 32 | pairs[:, 1])) == len(pairs)
 
 
+@pytest.mark.soak_only
 @pytest.mark.frameworks
 @pytest.mark.linux
 def test_variants_take_turns_and_a_finished_program_is_not_repeated(monkeypatch, tmp_path):

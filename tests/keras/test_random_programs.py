@@ -98,6 +98,7 @@ def run_program(module, seed, way="native"):
     return results + values_of(*variables, *optimizer.variables)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(5, 300))])
 def test_random_program_matches_keras(seed):
     theirs = run_program(keras.optimizers, seed)

@@ -73,6 +73,7 @@ def read_beside_the_update(module):
     return loop.state()
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("use", ["train", "save", "read_beside_the_update"])
 def test_py_function_with_one_thread_gives_keras_values(use, kernels, tmp_path):
     program = f"""if True:

@@ -232,6 +232,7 @@ def test_no_gradient_flows_through_an_accumulator(tf, classes, session):
     assert tf.gradients(tf.reduce_sum(taken.values), variable) == [None]
 
 
+@pytest.mark.one_case
 def test_tensorflows_sync_replicas_optimizer_trains_with_these_accumulators(tf, classes, monkeypatch):
     """`SyncReplicasOptimizer` creates a sparse or dense accumulator per variable, and takes in its own thread."""
     from tensorflow.python.training import sync_replicas_optimizer

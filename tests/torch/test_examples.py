@@ -177,6 +177,7 @@ def test_documented_update_clips_gradients_and_steps_the_scheduler():
     assert [one.grad for one in params.values()] == [None, None]
 
 
+@pytest.mark.soak_only
 @pytest.mark.timeout(300)
 @pytest.mark.linux
 def test_torch_replicas_resumes_after_a_kill_and_learns(tmp_path):

@@ -84,6 +84,7 @@ if torch.set_flush_denormal(True):
 }
 
 
+@pytest.mark.one_case
 @pytest.mark.linux
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_kernels_share_pytorchs_threads_safely(name):

@@ -159,6 +159,7 @@ def test_run_with_workers_prints_the_documented_output_and_gives_the_same_model(
     assert_same_model(folder / arguments.split()[0], folder / "build/first.pt")
 
 
+@pytest.mark.soak_only
 @pytest.mark.linux
 def test_run_interrupted_while_saving_resumes_to_the_same_model(begin, trained, folder, monkeypatch):
     def save_a_part_of_the_third(state, path, save=torch.save):
@@ -197,6 +198,7 @@ def test_frozen_model_has_the_same_auc_in_onnx_runtime_without_gradquorum(begin,
     assert float(exporting.run_without_gradquorum(code, folder)) == pytest.approx(wordnet.auc(model, data), abs=1e-6)
 
 
+@pytest.mark.soak_only
 @pytest.mark.linux
 @pytest.mark.ray
 def test_training_resumed_on_ray_matches_one_machine(ray_cluster, begin, trained, folder):

@@ -99,6 +99,7 @@ def run(request, tmp_path):
     return run
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("lines", PROGRAMS)
 def test_training_prints_nothing(run, tmp_path, lines):
     (tmp_path / "train.py").write_text("\n".join([START, *lines]))

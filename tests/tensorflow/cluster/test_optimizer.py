@@ -278,6 +278,7 @@ def new_process(gqtf, worker, monkeypatch):
     return build
 
 
+@pytest.mark.one_case
 @pytest.mark.usefixtures("no_grace")
 @pytest.mark.parametrize("case", ["new chief", "new worker", "no step"])
 def test_chief_waits_for_a_worker_whose_extra_session_was_no_epoch(new_process, monitored, threads, caplog, case):

@@ -101,6 +101,7 @@ def pools(preloaded_torch):
         yield {f"{count} workers": stack.enter_context(open_pool(count)) for count in (0, 1, 2)}
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     "seed",
     [
@@ -115,6 +116,7 @@ def test_random_loop_matches_one_process_for_any_number_of_workers(pools, seed, 
     torch.testing.assert_close(states["1 workers"], states["2 workers"], rtol=0, atol=0)
 
 
+@pytest.mark.soak_only
 @pytest.mark.ray
 def test_random_loops_match_one_process_on_ray(ray_cluster, tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)

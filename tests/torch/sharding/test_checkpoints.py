@@ -98,6 +98,7 @@ CI_CASES = [
 SOAK_CASES = [case for case in CASES if case not in CI_CASES] + [(kind, "Adagrad") for kind in OTHER_TABLES]
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("case", CI_CASES + [pytest.param(one, marks=pytest.mark.soak) for one in SOAK_CASES], ids=str)
 def test_checkpoint_of_three_ranks_resumes_on_two_and_in_one_process_and_back(case, tmp_path):
     expected = call_on_ranks(3, save, folder=tmp_path / "ranks", case=case)[0]

@@ -26,6 +26,7 @@ def test_random_programs_get_pytorchs_result(kind):
             assert not keeping.run_program(seed, model, twin, kept, *steps) or kind == "keyed"
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("is_sparsified", [False, True])
 @pytest.mark.parametrize("num_workers", [0, pytest.param(1, marks=pytest.mark.slow)])
 def test_earlier_state_dict_follows_during_and_after_pools(is_sparsified, num_workers):
