@@ -202,7 +202,6 @@ def settings_of(seed):
     return SHAPES[seed % len(SHAPES)], options, rng
 
 
-@pytest.mark.soak_only
 @pytest.mark.filterwarnings("ignore:overflow encountered")
 @pytest.mark.timeout(900)
 def test_random_programs_agree_with_the_store_in_python(tf, gqtf, monkeypatch, repeats):
