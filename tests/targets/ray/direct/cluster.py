@@ -90,6 +90,7 @@ class RayCalls:
 
     def assert_none_after_warm_up(self, step, allowed=()):
         """Assert that ten steps in a row make no call. Connecting needs calls, and so does a pause of a second."""
+        step()  # This may wait for workers to start, which takes long on a busy machine.
         deadline = time.monotonic() + TIMEOUT / 3
         while made := {name: count for name, count in self.during(step).items() if name not in allowed}:
             assert time.monotonic() < deadline, f"ten steps still make these calls through Ray: {made}"
