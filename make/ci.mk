@@ -1,11 +1,12 @@
 # The targets that only .ci/run and GitHub's workflows need.
 
-.PHONY: build-main build-all build-estimator build-fuzzers build-sanitized test-adapters lint-workflows
+.PHONY: build-main build-all build-versions build-estimator build-fuzzers build-sanitized test-adapters lint-workflows
 
 # --- Builds without their tests, which .ci/run starts early -----------------------------------------------------------
 
 build-main: $(MAIN)/.group-test $(MAIN)/.group-docs $(MAIN)/.group-dist
 build-all: $(ALL_INSTALLED)
+build-versions: $(NEWEST)/.group-test $(OLDEST)/.lower-bounds
 build-estimator: $(ESTIMATOR)/.group-test
 
 build-fuzzers: $(MAIN)/.package
