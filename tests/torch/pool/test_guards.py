@@ -14,7 +14,7 @@ torch = pytest.importorskip("torch")
 nn = torch.nn
 from tests.torch.pool.plain_loop import PlainLoop  # noqa: E402
 
-pytestmark = [pytest.mark.usefixtures("by_value"), pytest.mark.linux]
+pytestmark = [pytest.mark.usefixtures("by_value", "preloaded_torch"), pytest.mark.linux]
 BATCHES = list(torch.arange(96).view(24, 4))
 
 

@@ -13,7 +13,7 @@ torch = pytest.importorskip("torch")
 nn = torch.nn
 from gradquorum.torch.pool.chief import Backward  # noqa: E402
 
-pytestmark = [pytest.mark.usefixtures("by_value"), pytest.mark.linux]
+pytestmark = [pytest.mark.usefixtures("by_value", "preloaded_torch"), pytest.mark.linux]
 
 
 @pytest.fixture(scope="module", params=[0, 2], ids=["inline", "workers"])

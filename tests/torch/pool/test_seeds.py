@@ -6,7 +6,7 @@ import gradquorum as gq
 
 torch = pytest.importorskip("torch")
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.usefixtures("preloaded_torch"), pytest.mark.linux]
 MODEL = torch.nn.Linear(1, 1)
 
 

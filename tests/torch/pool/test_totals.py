@@ -14,7 +14,7 @@ torch = pytest.importorskip("torch")
 nn = torch.nn
 from tests.torch.pool.plain_loop import PlainLoop  # noqa: E402
 
-pytestmark = [pytest.mark.usefixtures("by_value"), pytest.mark.linux]
+pytestmark = [pytest.mark.usefixtures("by_value", "preloaded_torch"), pytest.mark.linux]
 BATCHES = [torch.arange(start, start + 4) for start in range(0, 160, 4)]
 
 

@@ -11,7 +11,7 @@ import gradquorum as gq
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
 keeping = pytest.importorskip("tests.torch.keeping")
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.usefixtures("preloaded_torch"), pytest.mark.linux]
 
 
 @pytest.mark.slow
