@@ -1,10 +1,10 @@
-# The lines and branches of `src` that the quick and ci tiers run.
+# The lines and branches of `src` that the tiers before the soak run.
 
 .PHONY: coverage coverage-report
 
 # The fuzzers, the installs and mypy run none of our Python.
 MEASURE = env COVERAGE_FILE=$(CURDIR)/build/coverage/data $(ALL)/bin/coverage run --rcfile=tests/measuring/coverage.ini \
-          $(PYTEST) -p tests.measuring.tracer --tier ci --tb=line \
+          $(PYTEST) -p tests.measuring.tracer --tier long --tb=line \
           $(addprefix --ignore=tests/,fuzz/test_libfuzzer.py install/test_install.py typing) $(PYTEST_ARGS)
 
 # Failed tests do not stop this, because measuring disturbs the tests of imports, memory and signals.

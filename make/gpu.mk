@@ -13,14 +13,14 @@ check-gpu:
 
 # Most of the time goes into compiling kernels, which the processes share through Triton's cache.
 test-gpu: check-gpu
-	$(GPU_PYTHON) $(PYTEST) --maxprocesses 12 --tier ci -m "not compiles" $(GPU_TESTS) $(PYTEST_ARGS)
+	$(GPU_PYTHON) $(PYTEST) --maxprocesses 12 --tier long -m "not compiles" $(GPU_TESTS) $(PYTEST_ARGS)
 	$(PASSED)
 
 bench-gpu: check-gpu
 	$(GPU_PYTHON) -m benchmarks.gpu $(BENCH_ARGS)
 
-test-interpreter: export CUDA_VISIBLE_DEVICES :=
-test-interpreter: export OMP_WAIT_POLICY := passive
+test-interpreter soak-interpreter: export CUDA_VISIBLE_DEVICES :=
+test-interpreter soak-interpreter: export OMP_WAIT_POLICY := passive
 test-interpreter: $(ALL)/.group-test $(ALL)/.group-frameworks
 	$(call run_tests,$(ALL)/bin/python,--tier ci --require-all $(GPU_TESTS))
 	$(PASSED)

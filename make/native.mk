@@ -52,7 +52,7 @@ INSTRUMENTED = LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -pri
 	ASAN_OPTIONS=detect_leaks=0:allocator_may_return_null=1 UBSAN_OPTIONS=print_stacktrace=1 PYTHONMALLOC=malloc $(SANITIZED)/bin/python
 
 # --capture=sys keeps the sanitizer's reports visible, since they go directly to the file descriptor.
-SANITIZER_OPTIONS := --tier ci --capture=sys -o timeout=600 -m "not reference and not frameworks and not ray" \
+SANITIZER_OPTIONS := --capture=sys -o timeout=600 -m "not reference and not frameworks and not ray" \
                      --ignore=tests/fuzz/test_libfuzzer.py -k "not idle_clients and not 100_readers"
 
 # These tests pass unusual data to the extension: sizes and layouts, and data from many threads, shared memory, damaged files
@@ -67,4 +67,4 @@ NATIVE_TESTS := $(addprefix tests/,contract parity property race) $(DATA_FILES:%
                 $(call test_files,targets/server,apply_order budgets checkpoints closing dead_clients)
 
 sanitize-python: $(SANITIZED)/.group-test
-	$(call run_tests,$(INSTRUMENTED),$(SANITIZER_OPTIONS) $(DATA_TESTS))
+	$(call run_tests,$(INSTRUMENTED),--tier ci $(SANITIZER_OPTIONS) $(DATA_TESTS))

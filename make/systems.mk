@@ -71,12 +71,12 @@ $(WINDOWS)/.installed: $(WINDOWS)/.wheel $(WINDOWS)/.packages $(WINDOWS)/python/
 	@touch $@
 
 test-windows: $(WINDOWS)/.installed
-	$(call run_tests,$(WINE_PYTHON),--tier ci $(SYSTEM_TESTS))
+	$(call run_tests,$(WINE_PYTHON),--tier long $(SYSTEM_TESTS))
 	$(PASSED)
 
 # --- macOS ------------------------------------------------------------------------------------------------------------
 
 test-macos: $(ALL)/.group-test $(ALL)/.group-torch
 	@mkdir -p build/macos-python && cp tests/systems/pretending.py build/macos-python/sitecustomize.py
-	PYTHONPATH=$(CURDIR)/build/macos-python $(ALL)/bin/python $(PYTEST) --tier ci -m "not ray" $(SYSTEM_TESTS) $(PYTEST_ARGS)
+	PYTHONPATH=$(CURDIR)/build/macos-python $(ALL)/bin/python $(PYTEST) --tier long -m "not ray" $(SYSTEM_TESTS) $(PYTEST_ARGS)
 	$(PASSED)

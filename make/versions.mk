@@ -15,8 +15,8 @@ soak-newest: $(NEWEST)/.group-test $(NEWEST)/.group-build
 
 test-latest: $(LATEST)/.frameworks
 	@$(LATEST)/bin/python -m tests.latest
-	$(call run_tests,$(LATEST)/bin/python,--tier ci --require-all $(FRAMEWORK_TESTS),$(CONFINED))
-	$(LATEST)/bin/python $(PYTEST) --tier ci --require-all $(RAY_TESTS) $(PYTEST_ARGS)
+	$(call run_tests,$(LATEST)/bin/python,--tier long --require-all $(FRAMEWORK_TESTS),$(CONFINED))
+	$(LATEST)/bin/python $(PYTEST) --tier long --require-all $(RAY_TESTS) $(PYTEST_ARGS)
 	$(PASSED)
 
 # --- The extras, as users install them --------------------------------------------------------------------------------
@@ -32,7 +32,7 @@ test-extras: $(MAIN)/.package $(call if_from_conda,$(OLDEST_PYTHON))
 # Tests of features that this PyTorch lacks are skipped, and listed.
 OLDEST_TESTS ?= tests/torch
 test-oldest: $(OLDEST)/.frameworks
-	$(call run_tests,$(OLDEST)/bin/python,--tier ci -rfEs $(OLDEST_TESTS),$(CONFINED))
+	$(call run_tests,$(OLDEST)/bin/python,--tier long -rfEs $(OLDEST_TESTS),$(CONFINED))
 	$(PASSED)
 
 # --- The oldest Keras, and a TensorFlow that cannot run our native kernels --------------------------------------------
@@ -40,7 +40,7 @@ test-oldest: $(OLDEST)/.frameworks
 soak-keras-oldest: .venv-keras-oldest/.group-keras-oldest
 soak-keras-stock: .venv-keras-stock/.group-keras-stock
 soak-keras-oldest soak-keras-stock: soak-%:
-	$(call run_tests,.venv-$*/bin/python,--tier ci -rfEs tests/keras)
+	$(call run_tests,.venv-$*/bin/python,--tier long -rfEs tests/keras)
 
 # --- TensorFlow 2.15, and the lower bounds of our dependencies --------------------------------------------------------
 
@@ -85,5 +85,4 @@ NEEDS_NUMPY_2 := tests/contract/test_limits.py::test_gradient_with_too_many_dime
 soak-estimator: $(ESTIMATOR)/.group-test
 	$(call run_tests,$(ESTIMATOR)/bin/python,--require-all $(PLAIN_TESTS) --deselect=$(NEEDS_NUMPY_2) \
 	  $(addprefix --ignore=,$(SAME_ON_LOWER_BOUNDS) $(LOWER_BOUND_TESTS)))
-	$(CONFINED) $(ESTIMATOR)/bin/python $(PYTEST) --tier ci -rfEs tests/tensorflow tests/parity $(ESTIMATOR_TESTS:%=--ignore=%) \
-	  -m "not ray" $(PYTEST_ARGS)
+	$(CONFINED) $(ESTIMATOR)/bin/python $(PYTEST) --tier long -rfEs tests/tensorflow tests/parity -m "not ray" $(PYTEST_ARGS)

@@ -1,4 +1,4 @@
-"""CI keeps every test on each of its targets, unless the test is marked `soak_only`."""
+"""CI keeps every test on each of its targets, unless the test is marked `long` or `soak_only`."""
 
 import pytest
 
@@ -20,7 +20,8 @@ def test_policy(target, engine, n): ...
 @pytest.mark.parametrize("n", range(5))
 def test_sum(target, engine, n): ...
 
-@pytest.mark.parametrize("n", [1, pytest.param(2, marks=pytest.mark.slow), pytest.param(3, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("n", [1, pytest.param(2, marks=pytest.mark.slow), pytest.param(3, marks=pytest.mark.long),
+                               pytest.param(4, marks=pytest.mark.soak)])
 def test_loop(n, repeats):
     print("count", repeats(1000))
 
@@ -35,8 +36,11 @@ def test_chosen(n): ...
 @pytest.mark.no_ray
 def test_internals(target): ...
 
+@pytest.mark.long
+def test_long(target, engine): ...
+
 @pytest.mark.soak_only
-def test_long(): ...
+def test_longest(): ...
 """
 
 
@@ -47,6 +51,7 @@ def suite(pytester, monkeypatch):
         "arithmetic",
         "extra_libraries",
         "frameworks",
+        "long",
         "no_ray",
         "one_case",
         "quick",
@@ -82,6 +87,7 @@ def count(cases, start):
     [
         ("quick", {"local-native": 5, "local-reference": 0, "process-native": 1, "process-reference": 0, "ray": 0}),
         ("ci", {"local-native": 5, "local-reference": 1, "process-native": 1, "process-reference": 0, "ray": 1}),
+        ("long", {"local-native": 5, "local-reference": 1, "process-native": 1, "process-reference": 0, "ray": 1}),
         ("soak", {"local-native": 5, "local-reference": 5, "process-native": 5, "process-reference": 5, "ray": 5}),
     ],
 )
@@ -92,10 +98,10 @@ def test_each_tier_selects_its_part_of_the_target_and_engine_matrix(suite, tier,
     assert count(cases, "test_loop") == tiers.TIERS.index(tier) + 1
 
 
-@pytest.mark.parametrize(("tier", "expected"), [("ci", (1, 0)), ("soak", (5, 1))])
-def test_soak_tier_adds_the_remaining_one_case_cases_and_soak_only_tests(suite, tier, expected):
+@pytest.mark.parametrize(("tier", "expected"), [("ci", (1, 0, 0)), ("long", (5, 4, 0)), ("soak", (5, 5, 1))])
+def test_expensive_cases_run_only_in_the_later_tiers(suite, tier, expected):
     cases = collect(suite, "--tier", tier)
-    assert (count(cases, "test_costly"), count(cases, "test_long")) == expected
+    assert (count(cases, "test_costly"), count(cases, "test_long["), count(cases, "test_longest")) == expected
 
 
 def test_one_case_is_the_representative_or_else_the_last(suite):
@@ -148,7 +154,7 @@ def test_quick_tier_runs_only_unmarked_tests_of_the_listed_pytorch_files(suite, 
     assert collect(suite, "--tier=ci", "-m", "frameworks and not quick") == ["test_slow", "test_library", "test_other"]
 
 
-@pytest.mark.parametrize(("tier", "expected"), [("quick", 100), ("ci", 100), ("soak", 1000)])
+@pytest.mark.parametrize(("tier", "expected"), [("quick", 100), ("ci", 100), ("long", 100), ("soak", 1000)])
 def test_loops_have_their_full_count_in_the_soak_tier(suite, tier, expected):
     run(suite, "--tier", tier, "-s", "-k", "test_loop").stdout.fnmatch_lines([f"*count {expected}"])
 
@@ -164,4 +170,4 @@ def test_collection_fails_if_ci_would_miss_a_test_on_a_target(suite):
     )
     result = run(suite, "--collect-only")
     assert result.ret == pytest.ExitCode.USAGE_ERROR
-    result.stderr.fnmatch_lines(["*only --tier soak runs test_lost.py::test_lost on process.*"])
+    result.stderr.fnmatch_lines(["*CI would not run test_lost.py::test_lost on process.*"])

@@ -1,7 +1,8 @@
-"""Pytest plugin that sorts every test case into one of three tiers, by its markers and parameters.
+"""Pytest plugin that sorts every test case into one of four tiers, by its markers and parameters.
 
     quick   `make test`: cases that need no framework, and the cases in `QUICK_TORCH_FILES`
     ci      `make test-all`: cases marked `slow`, `ray` or `extra_libraries`, and all other cases marked `frameworks`
+    long    `make soak`, also on other versions and systems: cases marked `long`, and the rest of `one_case` tests
     soak    `make soak`: cases marked `soak` or `soak_only`, and the rest of the matrix of targets and engines
 
 `--tier NAME` runs that tier and the tiers before it. If a test takes `target`, these cases run before the soak tier:
@@ -10,7 +11,7 @@
     local, reference engine   every case if the test is marked `arithmetic`, else one case, in the ci tier
     a server, Ray             one case, on the default engine
 
-A test marked `one_case` runs one case for each target before the soak tier. The one case is the case whose parameter is
+A test marked `one_case` runs one case for each target before the long tier. The one case is the case whose parameter is
 marked `representative`. Without that marker it is the last case, because lists of parameters start with the simplest.
 """
 
@@ -21,7 +22,7 @@ import pytest
 
 from tests.support import available_engines
 
-TIERS = QUICK, CI, SOAK = ("quick", "ci", "soak")
+TIERS = QUICK, CI, LONG, SOAK = ("quick", "ci", "long", "soak")
 DEFAULT_ENGINE = available_engines()[-1]
 FRAMEWORK_FOLDERS = [Path(__file__).with_name(name) for name in ("jax", "keras", "tensorflow", "torch")]
 
@@ -94,6 +95,13 @@ def _is_quick(case):
     return case.path in QUICK_TORCH_FILES or not _is_marked(case, "frameworks")
 
 
+def _too_long_for_ci(cases):
+    """Return the cases marked `long`, and all but one case of each test marked `one_case`."""
+    expensive = [case for case in cases if _is_marked(case, LONG, "one_case")]
+    kept = _one_of_each(case for case in expensive if not _is_marked(case, LONG) and not _is_on_reference(case))
+    return set(expensive) - set(kept)
+
+
 def assign_tiers(cases):
     """Return the tier of each case."""
     tiers = dict.fromkeys(cases, SOAK)
@@ -102,7 +110,7 @@ def assign_tiers(cases):
         target = target_of(case)
         if _is_marked(case, SOAK, "soak_only"):
             continue
-        if target not in (None, "local") or _is_marked(case, "one_case"):
+        if target not in (None, "local"):
             if not _is_on_reference(case):
                 costly.append(case)
         elif target and _is_on_reference(case) and not _is_marked(case, "arithmetic"):
@@ -113,13 +121,15 @@ def assign_tiers(cases):
         tiers[case] = QUICK if _is_quick(case) else CI
     for case in _one_of_each(reference):
         tiers[case] = CI
+    for case in _too_long_for_ci(case for case in cases if tiers[case] != SOAK):
+        tiers[case] = LONG
     return tiers
 
 
 def missing_from_ci(tiers):
-    """Return the functions that CI would miss on one of their targets, although they are not marked `soak_only`."""
-    in_ci = {_function_on_target(case) for case, tier in tiers.items() if tier != SOAK}
-    return sorted({_function_on_target(case) for case in tiers if not _is_marked(case, "soak_only")} - in_ci)
+    """Return the functions that CI would miss on one of their targets, although no marker says so."""
+    in_ci = {_function_on_target(case) for case, tier in tiers.items() if tier in (QUICK, CI)}
+    return sorted({_function_on_target(case) for case in tiers if not _is_marked(case, LONG, "soak_only")} - in_ci)
 
 
 def pytest_addoption(parser):
@@ -150,7 +160,7 @@ def pytest_collection_modifyitems(config, items):
     tiers, last = assign_tiers(items), config.getoption("tier")
     if last != SOAK and (missing := missing_from_ci(tiers)):
         raise pytest.UsageError(
-            f"only --tier soak runs {', '.join(missing)}. Give each target a case that is not marked `soak`"
+            f"CI would not run {', '.join(missing)}. Give each target a case that is not marked `soak` or `long`"
         )
     for case, tier in tiers.items():
         if tier == QUICK:

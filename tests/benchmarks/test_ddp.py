@@ -19,7 +19,7 @@ def test_ratios_are_computed_within_each_turn():
     assert cells == {"vs. tuned": "6.00 (5.00-8.00)"}
 
 
-@pytest.mark.soak_only
+@pytest.mark.long
 @pytest.mark.frameworks
 @pytest.mark.linux
 def test_each_variant_updates_and_exchanges_as_its_name_says(monkeypatch):

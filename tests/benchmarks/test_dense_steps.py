@@ -47,6 +47,7 @@ def test_server_trains():
     assert list(benchmark.call_apart(benchmark.compare_on_server, CASE, ENGINE, ONCE, False)) == ["ours"]
 
 
+@pytest.mark.long
 @pytest.mark.frameworks
 @pytest.mark.linux
 def test_gloo_trains():
@@ -56,6 +57,7 @@ def test_gloo_trains():
     assert "Gloo" in benchmark.call_apart(benchmark.compare_on_server, CASE, ENGINE, ONCE, True)
 
 
+@pytest.mark.long
 @pytest.mark.ray
 @pytest.mark.usefixtures("ray_cluster")
 def test_systems_on_ray_train():

@@ -29,6 +29,7 @@ def test_costs_divide_as_their_labels_say():
     assert cells(bench_dlrm.costs, 1, WALL, stacked=[2], stacked_260=[8]) == {"stacked: time, 260 / 26 tables": "4.00"}
 
 
+@pytest.mark.long
 @pytest.mark.frameworks
 @pytest.mark.linux
 def test_all_variants_but_the_limit_train_the_same_model():

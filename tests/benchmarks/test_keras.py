@@ -93,6 +93,7 @@ def start_thread(target, *arguments):
     return worker, here
 
 
+@pytest.mark.long
 @pytest.mark.frameworks
 @pytest.mark.linux
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")

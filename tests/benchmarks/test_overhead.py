@@ -27,7 +27,7 @@ def test_program_left_to_pytorch_shows_the_speedup_and_the_extra_final_peak():
     assert [figure.median for figure in figures] == [4, 2, 5]
 
 
-@pytest.mark.soak_only
+@pytest.mark.long
 @pytest.mark.frameworks
 @pytest.mark.linux
 @pytest.mark.parametrize(

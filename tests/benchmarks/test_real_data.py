@@ -53,7 +53,7 @@ def test_no_held_out_example_is_trained_on(monkeypatch):
     assert len(np.unique(pairs[:, 0] << 32 | pairs[:, 1])) == len(pairs)
 
 
-@pytest.mark.soak_only
+@pytest.mark.long
 @pytest.mark.frameworks
 @pytest.mark.linux
 def test_variants_take_turns_and_a_finished_program_is_not_repeated(monkeypatch, tmp_path):
@@ -110,6 +110,7 @@ print(gradquorum.torch.explain())
 """
 
 
+@pytest.mark.long
 @pytest.mark.frameworks
 def test_manuals_recipe_trains_the_same_deepctr_model_without_a_dense_gradient():
     pytest.importorskip("torch")

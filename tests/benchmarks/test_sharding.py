@@ -24,6 +24,7 @@ def test_ratios_are_computed_within_each_turn_on_the_most_ranks():
     assert cells == [("CPU time, 8 ranks", "6.00 (5.00-8.00)"), ("wall time, 2 ranks", "1.50")]
 
 
+@pytest.mark.long
 @pytest.mark.frameworks
 @pytest.mark.linux
 def test_variants_train_the_same_model_even_after_a_failure(monkeypatch):

@@ -84,6 +84,7 @@ def test_server_and_pipes_give_the_sum():
     assert list(benchmark.call_tuned(benchmark.compare_processes, CASE, ENGINE, ONCE, False)) == ["ours", "pipes"]
 
 
+@pytest.mark.long
 @pytest.mark.frameworks
 @pytest.mark.linux
 def test_gloo_gives_the_sum():
@@ -93,6 +94,7 @@ def test_gloo_gives_the_sum():
     assert "Gloo" in benchmark.call_tuned(benchmark.compare_processes, CASE, ENGINE, ONCE, True)
 
 
+@pytest.mark.long
 @pytest.mark.ray
 @pytest.mark.usefixtures("ray_cluster")
 def test_systems_on_ray_give_the_sum_and_each_actor_has_a_clock():

@@ -43,6 +43,7 @@ def curves_that_take(times, num_seeds=3):
 # Measurements
 
 
+@pytest.mark.long
 def test_study_trains_each_regime_under_each_kind_of_stragglers(examples):
     seen = []
     curves = run_study(examples, replace(SHORT, seconds=2.0), seen.append)  # This is enough for a busy machine.

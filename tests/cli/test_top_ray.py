@@ -17,6 +17,7 @@ from tests.targets.ray import paths
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
 
+@pytest.mark.long
 def test_top_names_the_slow_worker_within_five_screens_and_the_report_agrees(ray_cluster, tmp_path):
     acc = gq.SparseConditionalAccumulator("float32", (5, 1), "watched", target="ray")
     with terminal.training(acc), confined():

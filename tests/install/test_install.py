@@ -17,6 +17,7 @@ def build_tools():
     need_build_tools()
 
 
+@pytest.mark.long
 def test_install_fails_on_a_compile_error(tmp_path):
     sources = copy_sources(tmp_path / "sources")
     header = sources / "cpp" / "bind" / "common.hpp"

@@ -68,6 +68,7 @@ def assert_steps_like_optax(inner, size, ids=IDS):
     np.testing.assert_array_equal(np.delete(ours["table"], ids, 0), np.delete(theirs["table"], ids, 0))
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("size", [pytest.param(None, marks=pytest.mark.soak), 5], ids=["eager", "jit"])
 @pytest.mark.parametrize("inner", WHOLE)
 def test_whole_table_transformation_matches_optax_and_logs_once(inner, size, caplog):
@@ -75,6 +76,7 @@ def test_whole_table_transformation_matches_optax_and_logs_once(inner, size, cap
     assert caplog.text.count("depends on the size of a table or on its untouched rows") == 1
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("size", "ids"), [(1, IDS[:1]), pytest.param(None, IDS, marks=pytest.mark.soak)], ids=["jit", "eager"]
 )

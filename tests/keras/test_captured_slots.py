@@ -117,6 +117,7 @@ def test_checkpoint_from_before_a_slot_became_plain_resumes(name, kernels, tmp_p
     assert_close(*both(run))
 
 
+@pytest.mark.one_case
 def test_penalty_of_zero_leaves_the_slot_settled(kernels):
     def run(module):
         model = fit(make_model(module.Adam(), embeddings_regularizer=keras.regularizers.L2(0.0)), 2)

@@ -58,6 +58,7 @@ def test_dense_adam_builds_no_temporary_table(kernels):
     assert table_of(loop).num_native_updates() == (kernels == "native")
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("name", NAMES)
 def test_step_and_lookup_copy_neither_the_table_nor_its_slots(name, kernels):
     loop = Loop(getattr(optimizers, name)(gradient_accumulation_steps=2, global_clipnorm=1.0))
@@ -78,6 +79,7 @@ def test_native_kernels_settle_the_slots_in_place(native):
     assert address_of(velocity) == address
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("min_scratch_bytes", [0, 1 << 30])
 def test_weight_decay_matches_keras_and_only_stock_keeps_a_second_table(min_scratch_bytes, kernels, monkeypatch):
     monkeypatch.setattr("gradquorum.keras.weight_decay._MIN_SCRATCH_BYTES", min_scratch_bytes)

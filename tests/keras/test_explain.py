@@ -36,6 +36,7 @@ def test_step_that_was_not_swapped_is_reported_as_stock(native):
     assert "has not swapped" in table.stock_reason
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("options", "model_options", "update", "words"),
     [
@@ -96,6 +97,7 @@ def test_model_without_an_optimizer_is_rejected():
         explain(make_model())
 
 
+@pytest.mark.long
 def test_automatic_xla_and_legacy_keras_are_named():
     program = """if True:
         import os, keras
@@ -113,6 +115,7 @@ def test_doctor_names_keras_its_backend_and_the_kernels(kernels):
     assert _check_keras().startswith(f"keras {keras.__version__} on tensorflow; self-check passed; {kernels} ")
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("optimizer", "model_options", "passes"),
     [

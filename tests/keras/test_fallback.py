@@ -166,6 +166,7 @@ def test_option_may_be_a_variable(name, option, is_traced):
     assert_close(*both(run))
 
 
+@pytest.mark.long
 def test_table_on_a_second_device_gets_our_update():
     program = """if True:
         import tensorflow as tf
@@ -207,6 +208,7 @@ def test_first_update_may_come_in_a_later_trace(new_self_check, only_our_updates
     assert_close(*both(run))
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("patched", [optimizers.AdamW, optimizers.Adam, optimizers.Adam.__bases__[0]])
 def test_patch_of_our_class_can_freeze_a_table_with_a_regularizer(patched, kernels, reasons, monkeypatch):
     original = patched.update_step

@@ -83,6 +83,7 @@ def uninterrupted():
     return finish(trained(keras.optimizers))
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("form", FORMS)
 def test_training_resumes_with_our_optimizer_and_with_keras(form, uninterrupted, tmp_path):
     model = trained(optimizers)
@@ -117,6 +118,7 @@ def test_copy_of_a_model_trains_on_independently(uninterrupted):
     assert_close(finish(model), uninterrupted)
 
 
+@pytest.mark.long
 def test_backup_and_restore_equals_an_uninterrupted_run(tmp_path):
     def run(model, *callbacks):
         return state_of(fit(model, 7, epochs=3, callbacks=list(callbacks)))
@@ -152,6 +154,7 @@ def test_saved_model_trains_on_after_loading(tmp_path):
     assert_close([loaded.table.numpy()], [expected.table.numpy()])
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("source", ["new", "golden"])
 def test_model_resumes_with_our_optimizer_here_and_with_keras_without_gradquorum(source, uninterrupted, tmp_path):
     if source == "golden":
@@ -204,6 +207,7 @@ def test_checkpoint_of_kept_tensorflow_variables_holds_keras_values(kernels, tmp
     assert_close(*both(run))
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("name", ["Adagrad", "AdamW"])
 def test_export_archive_with_a_training_step_trains_on(name, kernels, tmp_path):
     loop, expected = both(lambda module: Loop(getattr(module, name)(0.1, gradient_accumulation_steps=2)).train(5))
@@ -239,6 +243,7 @@ def reloaded(exported, folder, **options):
     return tf.saved_model.load(folder)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("jit_compile", [False, True])
 @pytest.mark.parametrize("holds_keras_variables", [False, True])
 @pytest.mark.parametrize("name", ["Adam", "RMSprop"])

@@ -36,6 +36,7 @@ def test_documented_import_replaces_keras_optimizers():
     assert found == [keras.optimizers.Adam, optimizers.Adam]
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     "options",
     [
@@ -93,6 +94,7 @@ def test_update_inside_a_gradient_tape_matches_keras():
     assert_close(*both(run))
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("name", ["Adagrad", "Adam"])
 def test_id_out_of_range_gives_keras_error_and_training_goes_on(name):
     def run(module):
@@ -105,6 +107,7 @@ def test_id_out_of_range_gives_keras_error_and_training_goes_on(name):
     assert_close(*both(run))
 
 
+@pytest.mark.long
 def test_id_out_of_range_at_the_end_of_a_round_drops_the_round_as_in_keras():
     def run(module):
         model = fit(make_model(module.Adam(0.01, gradient_accumulation_steps=3)), 5)

@@ -137,6 +137,7 @@ def test_penalty_matches_keras_without_a_dense_gradient(name, penalty, kernels):
     assert_close(ours.state(), theirs.state())
 
 
+@pytest.mark.one_case
 @RULES
 def test_regularized_model_reports_keras_loss_and_its_table_is_not_copied(name, native):
     ours, theirs = both(lambda module: fit(make_model(getattr(module, name)(), embeddings_regularizer="l2"), 5))
@@ -156,6 +157,7 @@ def test_factor_of_zero_visits_no_other_row(name, kernels):
     assert np.isinf(program.train(3).table[5]).all()
 
 
+@pytest.mark.long
 @RULES
 def test_rows_that_decay_to_zero_never_hold_slow_subnormal_numbers(name, native):
     program = Program(getattr(optimizers, name)(0.01))

@@ -107,6 +107,7 @@ def test_random_program_matches_keras(seed):
         assert_close(run_program(optimizers, seed, way), theirs, 1e-10 if is_double else 3e-5)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("num_steps", [500, pytest.param(20_000, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("name", ["RMSprop", "Adam"])
 def test_long_training_matches_keras(name, num_steps):

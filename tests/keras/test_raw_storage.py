@@ -118,6 +118,7 @@ def restored_from_a_checkpoint(variables, folder):
     return lambda: checkpoint.read(path).assert_consumed()
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("takes_handle", [False, True])
 @pytest.mark.parametrize("save", [restored_by_assignment, restored_from_a_checkpoint])
 def test_variables_of_a_concrete_function_can_be_restored(save, takes_handle, kernels, needs_our_step, tmp_path):
@@ -133,6 +134,7 @@ def test_variables_of_a_concrete_function_can_be_restored(save, takes_handle, ke
     assert_close(*both(run))
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("name", ["RMSprop", "Adam"])
 def test_slots_of_a_saved_model_that_trains_read_and_write_as_in_keras(name, kernels, needs_our_step, tmp_path):
     def run(module):
@@ -195,6 +197,7 @@ def test_step_in_the_middle_of_an_export_does_not_scale_the_loaded_slot(monkeypa
     assert_close(*both(run))
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("run_eagerly", [False, True])
 def test_ordinary_program_keeps_its_slots_lazy(run_eagerly, caplog, needs_our_step, tmp_path):
     from gradquorum.keras import explain

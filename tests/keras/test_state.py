@@ -195,6 +195,7 @@ def hide_shape(value):
     return tf.numpy_function(lambda: np.float32(value), [], tf.float32)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("name", ["SGD", "Adagrad", "RMSprop"])
 @pytest.mark.parametrize("shape", [(ROWS, 4), (ROWS, 2, 4)])
 @pytest.mark.parametrize("convert", [tf.constant, hide_shape])
@@ -283,6 +284,7 @@ def test_function_that_reads_a_slot_can_be_differentiated_and_vectorized(is_kept
     assert_close(*both(run))
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(("is_traced", "is_kept"), [(False, False), (True, False), (True, True)])
 def test_another_thread_never_reads_a_scaled_slot(is_traced, is_kept, only_our_updates):
     loop = Loop(optimizers.RMSprop(rho=0.5)).train(1)
@@ -293,6 +295,7 @@ def test_another_thread_never_reads_a_scaled_slot(is_traced, is_kept, only_our_u
     assert max(velocities) == pytest.approx(1, abs=1e-5)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(("name", "options"), [("RMSprop", {}), ("Adam", {"beta_2": 0.9})])
 def test_huge_gradient_does_not_overflow_a_scaled_slot(name, options, only_our_updates):
     def run(module):
@@ -354,6 +357,7 @@ def test_slot_has_a_gradient_and_the_result_of_a_traced_write_is_never_scaled(is
     assert_close(*both(run))
 
 
+@pytest.mark.one_case
 def test_every_row_trains_after_threads_have_shared_the_accumulation(needs_our_step):
     loop = Loop(optimizers.SGD(1.0, gradient_accumulation_steps=2))
     ids, ones = np.arange(512), np.ones((512, WIDTH), "float32")
@@ -398,6 +402,7 @@ def test_written_buffer_counts_after_a_failed_step(needs_our_step):
     assert_close([loop.table.numpy()], [before - 1])
 
 
+@pytest.mark.long
 @pytest.mark.one_case
 def test_new_model_trains_after_tensorflow_was_reset(kernels):
     program = f"""if True:
@@ -417,6 +422,7 @@ def test_new_model_trains_after_tensorflow_was_reset(kernels):
     run_python("-c", program, preload=TENSORFLOW)
 
 
+@pytest.mark.long
 @pytest.mark.posix
 @pytest.mark.one_case
 def test_forked_child_loads_and_trains_as_with_keras(kernels, tmp_path):

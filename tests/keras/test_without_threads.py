@@ -104,6 +104,7 @@ def on_foreign_thread(action):
     return results.get(timeout=60)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("name", NAMES)
 def test_step_in_a_callback_keeps_our_update(name, kernels, only_our_updates):
     def run(module):

@@ -101,6 +101,7 @@ def test_users_own_sitecustomize_runs_as_before(ending):
     assert 1234 in ours["python"]
 
 
+@pytest.mark.long
 @pytest.mark.frameworks
 def test_script_with_pytorch_sees_only_a_few_more_modules():
     pytest.importorskip("torch")

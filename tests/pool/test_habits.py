@@ -84,6 +84,7 @@ def test_random_loop_matches_one_process_for_any_number_of_workers(pools, seed, 
     check_script(seed, pools, tmp_path)
 
 
+@pytest.mark.long
 @pytest.mark.ray
 def test_random_loops_match_one_process_on_ray(ray_cluster, pools, tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)

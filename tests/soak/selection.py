@@ -17,9 +17,9 @@ def pytest_collection_modifyitems(config, items):
     # A hash keeps each file in its share when other files are added, so a soak that resumes later misses none of them.
     kept = {case for case in items if zlib.crc32(case.nodeid.partition("::")[0].encode()) % num_shares == number - 1}
     if config.getoption("beyond_ci"):
-        from tests.tiers import SOAK, assign_tiers  # pytest must be the first to import a plugin.
+        from tests.tiers import LONG, SOAK, assign_tiers  # pytest must be the first to import a plugin.
 
         tiers = assign_tiers(items)
-        kept = {case for case in kept if tiers[case] == SOAK or "repeats" in case.fixturenames}
+        kept = {case for case in kept if tiers[case] in (LONG, SOAK) or "repeats" in case.fixturenames}
     config.hook.pytest_deselected(items=[case for case in items if case not in kept])
     items[:] = [case for case in items if case in kept]

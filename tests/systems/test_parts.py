@@ -163,6 +163,7 @@ def test_a_model_is_saved_loaded_and_frozen(tmp_path):
     assert torch.equal(gq.torch.freeze(other)(torch.arange(8)), model(torch.arange(8)))
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.frameworks
 @pytest.mark.parametrize("encoding", ["utf-8", "cp1252"])

@@ -118,6 +118,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.one_case
 @pytest.mark.frameworks
 @pytest.mark.parametrize("backend", ["loky", "multiprocessing"])
 @pytest.mark.parametrize("before", ["import joblib", "pass"], ids=["imported early", "imported late"])
@@ -129,6 +130,7 @@ def test_joblib_shares_tables_without_a_copy(before, backend, tmp_path):
     assert run_python(script, timeout=TIMEOUT).stdout == "3.0 3.0\n"
 
 
+@pytest.mark.long
 @pytest.mark.ray
 def test_ray_shares_tables_without_a_copy():
     pytest.importorskip("ray")

@@ -176,6 +176,7 @@ def test_restored_model_is_not_kept_alive(restored):
     assert reference() is None
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("num_batches", [2, 4], ids=["within a round", "after a round"])
 @pytest.mark.parametrize("change", [*CHANGES, "both"])
 def test_manuals_model_is_fine_tuned_only_from_the_end_of_a_round(tf, save, change, num_batches):

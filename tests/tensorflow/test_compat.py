@@ -9,7 +9,7 @@ def test_this_tensorflow_has_every_name(gqtf):
     assert [feature.why_unavailable() for feature in gqtf._compat.FEATURES if not feature.is_available] == []
 
 
-@pytest.mark.soak_only
+@pytest.mark.long
 @pytest.mark.posix
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("names", ["one of each feature", pytest.param("all", marks=pytest.mark.soak)])

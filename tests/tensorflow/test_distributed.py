@@ -142,6 +142,7 @@ def test_worker_process_applies_a_gradient_from_its_own_session(server, shared, 
     assert shared.take_grad(1, timeout=0).values.tolist() == [[3.0]]
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("tf")
 def test_delivery_is_confirmed_if_the_program_exits_right_after_a_take(server, shared, name):
     script = textwrap.dedent(

@@ -23,6 +23,7 @@ def run(name, *arguments):
     return run_python(ROOT / "examples" / name, *arguments, preload=TENSORFLOW, variables=variables).stdout
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("tf")
 def test_keras_replicas_example_reduces_the_loss():
     found = re.fullmatch(r"60 steps of 3 of 4 replicas: loss (\d\.\d+) -> (\d\.\d+)\n", run("keras_replicas.py"))
@@ -63,6 +64,7 @@ def test_accumulation_example_runs_three_steps():
     )
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("tf")
 def test_cluster_example_learns_and_saves_a_checkpoint(tmp_path):
     output = run("tensorflow_cluster.py", "--steps=60", f"--checkpoints={tmp_path}")

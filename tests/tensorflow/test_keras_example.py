@@ -30,6 +30,7 @@ def run(example, monkeypatch):
     return run
 
 
+@pytest.mark.long
 def test_example_learns_the_same_with_either_optimizer(keras, example, run, monkeypatch, tmp_path, capsys):
     nouns = [f"{i:08} {3 + i % 26:02} n 01 noun 0 000 | kind{i % 26} of thing{i}\n" for i in range(1000)]
     (path := tmp_path / "data.noun").write_text(LICENSE + "".join(nouns))
@@ -65,6 +66,7 @@ def test_example_needs_enough_nouns_to_hold_some_out(run, tmp_path, capsys):
     assert "expected 10 or more nouns, got 1" in capsys.readouterr().err
 
 
+@pytest.mark.one_case
 @pytest.mark.usefixtures("gqtf")
 @pytest.mark.parametrize("regularizer", [None, "l2"])
 def test_train_step_in_the_manual_matches_gradient_accumulation_steps(keras, regularizer):

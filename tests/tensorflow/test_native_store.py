@@ -125,6 +125,7 @@ print("set")
 """
 
 
+@pytest.mark.long
 def test_self_check_leaves_the_thread_pools_to_the_program(gqtf):
     assert run_python("-c", CONFIGURES_LATE).stdout == "set\n"
 
@@ -202,6 +203,7 @@ def settings_of(seed):
     return SHAPES[seed % len(SHAPES)], options, rng
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:overflow encountered")
 @pytest.mark.timeout(900)
 def test_random_programs_agree_with_the_store_in_python(tf, gqtf, monkeypatch, repeats):
@@ -217,6 +219,7 @@ def test_random_programs_agree_with_the_store_in_python(tf, gqtf, monkeypatch, r
         assert run_program(tf, ours, seed, shape, False) == run_program(tf, oracle, seed, shape, False), seed
 
 
+@pytest.mark.one_case
 @pytest.mark.usefixtures("either_store")
 @pytest.mark.timeout(900)
 def test_random_programs_agree_with_tensorflow(tf, gqtf, repeats):
@@ -289,6 +292,7 @@ print("freed")
 """
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("is_served", [False, True], ids=["local", "in-process server"])
 @pytest.mark.parametrize("shared_name", [None, "shared"])
 def test_nothing_stays_after_a_session(gqtf, shared_name, is_served):
@@ -373,6 +377,7 @@ def garbage_for(tensor, rng, seen):
     return rng.choice([0, 1, -1, 2**31 - 1, *seen], shape).astype(tensor.dtype.as_numpy_dtype)
 
 
+@pytest.mark.one_case
 @pytest.mark.filterwarnings("ignore:overflow encountered")
 @pytest.mark.parametrize("shared_name", [None, "shared"])
 def test_fed_tensors_never_crash_the_process(tf, gqtf, repeats, shared_name):

@@ -55,6 +55,7 @@ def marks_of(mode, start):
     return marks_of_chunk(start) if is_kept else [pytest.mark.soak]
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     ("mode", "start"),
     [pytest.param(mode, start, marks=marks_of(mode, start)) for mode, count in MODES

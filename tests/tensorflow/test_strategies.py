@@ -17,10 +17,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("tf")]
 JOBS = ("-m", "tests.tensorflow.strategy_jobs")
 
 
+@pytest.mark.long
 def test_replicas_on_two_cpus_share_an_accumulator(tmp_path):
     run_python(*JOBS, "mirrored", manual.block("tf-mirrored"), preload=TENSORFLOW, cwd=tmp_path)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(
     "check",
     [
@@ -33,11 +35,13 @@ def test_take_inside_strategy_run(check):
     run_python(*JOBS, "three_replicas", check, preload=TENSORFLOW)
 
 
+@pytest.mark.long
 @pytest.mark.linux
 def test_cluster_coordinator_runs_synchronous_steps(tmp_path):
     run_cluster(tmp_path, "coordinator", manual.block("tf-coordinator"))
 
 
+@pytest.mark.long
 @pytest.mark.linux
 def test_restoring_gradients_on_several_workers_warns_of_the_strategy(tmp_path):
     run_cluster(tmp_path, "two_workers")

@@ -104,6 +104,7 @@ def test_late_backup_gradient_is_dropped_and_later_ones_count(v1, model):
         np.testing.assert_array_equal(session.run(first.table), [-1, -1, -1])
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(("required", "reduction"), [(3, "SUM"), (1, "SUM"), (2, "MEAN")])
 def test_chiefs_settings_count_if_another_optimizer_disagrees(v1, model, required, reduction):
     seen = v1.Variable(0, trainable=False)
@@ -149,6 +150,7 @@ def test_gradient_of_a_slow_thread_on_a_shared_train_op_is_stale(v1, gqtf):
         assert session.run(weight) == -3
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("resource", [True, False])
 @pytest.mark.parametrize(("required", "total"), [(3, 3), (2, 4), (4, 2)])
 def test_threads_train_until_a_hook_stops_them_and_the_session_ends_cleanly(v1, model, required, total, resource):

@@ -34,6 +34,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.long
 def test_sampling_survives_garbage_collections_that_release_the_gil(gqtf):
     run_python("-c", SAMPLES_WHILE_COLLECTIONS_RELEASE_THE_GIL, preload=TENSORFLOW)
 

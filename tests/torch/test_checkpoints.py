@@ -704,6 +704,7 @@ def test_checkpoint_moves_between_one_process_and_any_number_of_shards(ray_pool,
     models.assert_same(state_of(*loaded), state_of(*trained(make, 11)))
 
 
+@pytest.mark.long
 @pytest.mark.ray
 def test_meta_table_trains_saves_and_resumes_without_growing_the_chiefs_memory(ray_cluster, tmp_path):
     batches = torch.arange(1 << 14).split(256)

@@ -26,6 +26,7 @@ dist.destroy_process_group()
 """
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not WORDNET.exists(), reason="needs wordnet-base")
 @pytest.mark.parametrize(("num_steps", "least"), [(10, 45), pytest.param(400, 75, marks=pytest.mark.soak)])
 def test_example_gives_the_same_result_with_fewer_bytes_under_gradquorum_run(num_steps, least):

@@ -52,6 +52,7 @@ def test_torch_sparsify_uses_sparse_updates_and_matches_pytorch():
     assert float(re.search(r"differ by at most (\S+)", output)[1]) < 1e-5
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 @pytest.mark.linux
 def test_torch_recommender_learns(tmp_path):
@@ -177,7 +178,7 @@ def test_documented_update_clips_gradients_and_steps_the_scheduler():
     assert [one.grad for one in params.values()] == [None, None]
 
 
-@pytest.mark.soak_only
+@pytest.mark.long
 @pytest.mark.timeout(300)
 @pytest.mark.linux
 def test_torch_replicas_resumes_after_a_kill_and_learns(tmp_path):

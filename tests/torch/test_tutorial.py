@@ -98,6 +98,7 @@ def assert_plain_shown(start, output):
     assert float(share.search(output)[0]) == pytest.approx(float(share.search(shown)[0]), abs=0.025)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("start", "options"),
     [("gradquorum run", ["-m", "gradquorum", "run"]), pytest.param("python", [], marks=pytest.mark.soak)],
@@ -135,6 +136,7 @@ def test_auc_counts_a_tie_as_one_half():
     assert wordnet.auc(lambda nouns, kinds: nouns + kinds, wordnet.Data(None, held_out, false)) == (3 + 2.5) / 8
 
 
+@pytest.mark.long
 @pytest.mark.linux
 def test_plain_loop_reaches_the_documented_auc(begin, capsys):
     wordnet.train_plainly(*begin())
@@ -159,7 +161,7 @@ def test_run_with_workers_prints_the_documented_output_and_gives_the_same_model(
     assert_same_model(folder / arguments.split()[0], folder / "build/first.pt")
 
 
-@pytest.mark.soak_only
+@pytest.mark.long
 @pytest.mark.linux
 def test_run_interrupted_while_saving_resumes_to_the_same_model(begin, trained, folder, monkeypatch):
     def save_a_part_of_the_third(state, path, save=torch.save):
@@ -198,7 +200,7 @@ def test_frozen_model_has_the_same_auc_in_onnx_runtime_without_gradquorum(begin,
     assert float(exporting.run_without_gradquorum(code, folder)) == pytest.approx(wordnet.auc(model, data), abs=1e-6)
 
 
-@pytest.mark.soak_only
+@pytest.mark.long
 @pytest.mark.linux
 @pytest.mark.ray
 def test_training_resumed_on_ray_matches_one_machine(ray_cluster, begin, trained, folder):

@@ -73,7 +73,11 @@ PROGRAMS = [
         ],
         id="in Parameters",
     ),
-    pytest.param([TABLE, "gq.torch.sparsify(model)", POOL.format("Adam", "")], id="in a pool", marks=LINUX),
+    pytest.param(
+        [TABLE, "gq.torch.sparsify(model)", POOL.format("Adam", "")],
+        id="in a pool",
+        marks=[LINUX, pytest.mark.representative],
+    ),
     pytest.param(
         [
             "model = nn.Embedding(100, 4, sparse=True)",

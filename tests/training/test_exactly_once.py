@@ -58,6 +58,7 @@ def test_every_batch_counts_once_if_the_chief_is_killed_before_a_save_is_due(tmp
         assert run_python("-c", CHIEF, server.address, tmp_path, -1).stdout.split() == ["1"] * 10
 
 
+@pytest.mark.long
 @pytest.mark.ray
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_batch_counts_once_on_ray(ray_cluster, tmp_path, seed):

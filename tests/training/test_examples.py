@@ -51,6 +51,7 @@ def test_backup_workers_example_learns(tmp_path):
     assert (done.returncode, done.stdout, done.stderr) == (0, "200 rounds\n", "")
 
 
+@pytest.mark.long
 @pytest.mark.linux
 def test_epochs_example_trains_each_batch_once_in_each_epoch_although_workers_crash(tmp_path):
     crash = "if worker.position == 7:\n                print(end='crash ', flush=True)"
@@ -91,6 +92,7 @@ def test_documented_fine_tuning_starts_from_the_weights_alone_and_resumes(make, 
             train(params)
 
 
+@pytest.mark.long
 @pytest.mark.linux
 def test_backup_workers_example_resumes_after_a_kill(tmp_path):
     (tmp_path / "program.py").write_text(block("backups"))

@@ -57,6 +57,7 @@ def test_tensors_and_dtypes_of_frameworks_are_accepted(cache):
     assert mypy(HERE / "frameworks.py", cache) == ""
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.frameworks
 @pytest.mark.timeout(600)
@@ -65,6 +66,7 @@ def test_subclasses_and_lists_of_optimizers_are_accepted(cache):
     assert mypy(HERE / "subclasses.py", cache) == ""
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.frameworks
 @pytest.mark.timeout(600)

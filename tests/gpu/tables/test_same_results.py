@@ -87,7 +87,10 @@ def test_no_operation_sees_an_outdated_row(both, device, line):
     both.finish()
 
 
-@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.cuda) for seed in range(3, 40))])
+@pytest.mark.parametrize(
+    "seed",
+    [0, *(pytest.param(seed, marks=pytest.mark.long if seed < 3 else pytest.mark.cuda) for seed in range(1, 40))],
+)
 def test_random_programs_match_pytorch(device, seed):
     torch.compiler.reset()
     rng, both = random.Random(seed), programs.Both(seed, device)

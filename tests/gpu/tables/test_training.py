@@ -305,6 +305,7 @@ def test_two_runs_have_the_same_bits(device):
     assert_same_bits(run(), run())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("num_steps", [200, pytest.param(2000, marks=pytest.mark.cuda)])
 def test_table_is_as_close_to_float64_as_pytorchs_float32(device, num_steps):
     def moves(way, dtype):

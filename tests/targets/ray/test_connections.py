@@ -55,6 +55,7 @@ cluster.close()
 """
 
 
+@pytest.mark.long
 def test_shutdown_fails_pending_calls_and_a_new_cluster_starts_empty():
     run = run_python("-c", TWO_CLUSTERS, preload=RAY, status=None)
     assert run.stdout.splitlines() == [
@@ -102,6 +103,7 @@ for _ in range(3):
 """
 
 
+@pytest.mark.long
 def test_process_survives_a_shutdown_while_its_threads_use_ray(ray_cluster, actors, name):
     context = ray_cluster.get_runtime_context()
     command = [sys.executable, "-c", BUSY_THREADS, context.gcs_address, context.namespace, name]

@@ -72,6 +72,7 @@ def test_program_with_a_checkpoint_resumes_after_a_kill(ray_cluster, tmp_path):
         assert steps_after_kill(program, tmp_path, 13, "checkpoint", cluster=cluster) == list(range(10, 20))
 
 
+@pytest.mark.long
 def test_ray_train_example_converges(ray_cluster, capsys):
     pytest.importorskip("pyarrow")
     run_example("ray_train")
@@ -93,6 +94,7 @@ def delay_updates(shard):
     look_into(shard, patch)
 
 
+@pytest.mark.one_case
 @pytest.mark.linux
 @pytest.mark.parametrize("num_shards", [1, 2])
 def test_node_sums_example_trains_the_same_table_as_one_accumulator(ray_cluster, capsys, monkeypatch, num_shards):

@@ -120,12 +120,14 @@ def run_without_network(program, folder):
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.long
 @pytest.mark.ray
 @pytest.mark.slow
 def test_plain_cluster_and_local_cluster_can_follow_each_other(tmp_path):
     run_without_network(IN_TURN, tmp_path)
 
 
+@pytest.mark.long
 @pytest.mark.ray
 @pytest.mark.slow
 def test_top_beside_a_local_cluster_gives_a_command_that_works(tmp_path):

@@ -48,6 +48,7 @@ def train(target, run_thread, num_steps, *, dtype="float32", load=None, save=Non
         return np.concatenate([params.export(name).ravel() for name in optimizers])
 
 
+@pytest.mark.one_case
 @pytest.mark.usefixtures("pooled")
 @pytest.mark.parametrize(
     "shards",

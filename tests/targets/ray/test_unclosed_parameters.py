@@ -32,6 +32,7 @@ last = train("exit")
 """
 
 
+@pytest.mark.long
 def test_unclosed_parameters_are_saved_before_a_shutdown_and_at_exit(tmp_path):
     pytest.importorskip("ray")
     assert "could not be saved" not in run_python("-c", PROGRAM, tmp_path, timeout=8 * TIMEOUT).stderr

@@ -439,6 +439,7 @@ def be_idle_clients(connection, address, shared_name, number):
         os.waitpid(child, 0)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_200_idle_clients_use_little_cpu_time(server, name):
     acc = gq.SparseConditionalAccumulator("float32", (5, 1), name, target=server.address)

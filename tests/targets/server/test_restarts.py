@@ -146,6 +146,7 @@ def run(tmp_path, every, num_restarts, seed):
     return board
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("every", [0, pytest.param(0.05, marks=pytest.mark.soak)])
 def test_totals_are_exact_after_many_server_kills(tmp_path, every):

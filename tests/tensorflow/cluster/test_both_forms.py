@@ -63,6 +63,7 @@ def test_subclass_has_the_attributes_of_tensorflows_class(v1, gqtf, program):
             assert session.run(train) == session.run(sync._local_step) == expected
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("reduction", ["MEAN", "SUM", "MEAN_BY_COUNT"])
 def test_sparse_reduction_of_a_partitioned_table_with_a_backup_worker_matches_numpy(v1, gqtf, program, reduction):
     partitioner = v1.fixed_size_partitioner(2)
@@ -253,6 +254,7 @@ def test_two_minimize_calls_contribute_to_the_same_round(gqtf, program):
         assert session.run(program.table).tolist() == [-2, 0, -4]
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("has_hook", [True, False])
 def test_one_optimizer_supports_several_minimize_calls(v1, gqtf, program, has_hook):
     bias = v1.Variable(0.0)
@@ -342,6 +344,7 @@ def test_local_server_without_devices_trains(v1, gqtf, tf_cluster):
                 assert session.run(program.table).tolist() == [-2, 0, -4]
 
 
+@pytest.mark.long
 def test_master_in_another_process_needs_the_graph_target(v1, gqtf, tf_cluster, remote_master):
     def train(**options):
         with v1.Graph().as_default():
@@ -372,6 +375,7 @@ for target in None, "graph":
 """
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("tf")
 def test_deterministic_mode_trains():
     done = run_python("-c", DETERMINISTIC, variables={"TF_DETERMINISTIC_OPS": "1", "CUDA_VISIBLE_DEVICES": "-1"})

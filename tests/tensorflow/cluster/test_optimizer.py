@@ -90,6 +90,7 @@ def wait_for_gradients(w, count):
     wait_until(lambda: w.session.run(counter) == count)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("resource", [False, True])
 def test_update_uses_the_mean_and_updates_the_moving_averages(v1, worker, monitored, threads, resource, request):
     if not resource:  # Otherwise TensorFlow may read a reference variable for its average before initializing it.
@@ -301,6 +302,7 @@ def test_chief_waits_for_a_worker_whose_extra_session_was_no_epoch(new_process, 
             assert other.run([0]) == waiting.result(TIMEOUT) == 1
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("no_grace")
 def test_early_worker_is_recognized_on_servers_that_ran_other_jobs(new_process, monitored):
     earlier, chief, other = new_process(0), new_process(0), new_process(1)

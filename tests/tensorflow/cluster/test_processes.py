@@ -16,6 +16,7 @@ def launcher(tf):
         yield process
 
 
+@pytest.mark.long
 def test_partitioned_table_with_adagrad_matches_numpy(launcher, tmp_path):
     with Training(launcher, tmp_path, num_required=3, last_step=20) as training:
         result, _, _ = (training.wait_for(index, "end") for index in range(3))
@@ -40,6 +41,7 @@ def test_partitioned_table_with_adagrad_matches_numpy(launcher, tmp_path):
     np.testing.assert_allclose(result["twins"], [twin, twin], atol=1e-12)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("num_kills", [2, pytest.param(30, marks=pytest.mark.soak)])
 def test_killed_worker_does_not_block_training_and_can_rejoin(launcher, tmp_path, num_kills):
     with Training(launcher, tmp_path, num_required=2) as training:
@@ -80,6 +82,7 @@ def test_restarted_chief_or_server_resumes_from_the_checkpoint(launcher, tmp_pat
             training.wait_for(index, "end")
 
 
+@pytest.mark.long
 def test_chief_survives_the_death_of_a_worker_that_held_a_global_variable(launcher, tmp_path):
     with Training(launcher, tmp_path, num_required=2, has_worker_variables=True) as training:
         training.wait_for_progress(0, 1, 2)

@@ -44,6 +44,7 @@ EVALUATIONS = {
 }
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("evaluate", EVALUATIONS.values(), ids=EVALUATIONS)
 def test_evaluated_table_is_a_plain_parameter_until_its_next_step(evaluate):
     def program():

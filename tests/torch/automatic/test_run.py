@@ -83,6 +83,7 @@ def test_each_training_process_reports_once(ways):
     assert_reports(finish(*RUN, "children.py", *ways.split()), *ways.split())
 
 
+@pytest.mark.long
 @pytest.mark.linux
 @pytest.mark.parametrize("num_workers", [1, pytest.param(2, marks=pytest.mark.soak)])
 def test_each_torchrun_worker_reports(num_workers):
@@ -93,6 +94,7 @@ def test_each_torchrun_worker_reports(num_workers):
     assert_reports(done, *["here"] * num_workers)
 
 
+@pytest.mark.long
 @pytest.mark.posix
 def test_jupyter_kernel_reports_when_it_is_shut_down(tmp_path):
     pytest.importorskip("ipykernel")
@@ -101,6 +103,7 @@ def test_jupyter_kernel_reports_when_it_is_shut_down(tmp_path):
     assert_reports(done, "here")
 
 
+@pytest.mark.long
 def test_processes_without_a_large_table_share_one_report_line():
     # Preloaded modules are never collected, and Triton would report that as a leak.
     [line] = finish(*RUN, "children.py", "small").stderr.splitlines()
@@ -112,6 +115,7 @@ def test_report_says_when_no_optimizer_step_ran():
     assert "no process has reported a step" in line
 
 
+@pytest.mark.long
 def test_options_apply_when_the_program_imports_gradquorum_first():
     code = (
         "import gradquorum.torch as gqt, children; children.train('here'); [table] = gqt.explain().tables\n"
@@ -145,6 +149,7 @@ def requests_huge_pages():
     return huge_pages.mode() == "madvise" and huge_pages.is_supported_by_malloc() and huge_pages.torch_uses_malloc()
 
 
+@pytest.mark.long
 @pytest.mark.linux
 def test_program_that_is_left_to_pytorch_has_few_page_faults():
     Path("decaying.py").write_text(DECAYING_STEPS)
@@ -152,6 +157,7 @@ def test_program_that_is_left_to_pytorch_has_few_page_faults():
     assert int(done.stdout) < 40 * 100 or not requests_huge_pages()
 
 
+@pytest.mark.long
 @pytest.mark.linux
 def test_huge_pages_are_reported_and_dense_steps_reuse_their_memory():
     Path("dense.py").write_text(DENSE_STEPS)

@@ -62,6 +62,7 @@ def test_pykeen_pipeline_with_early_stopping_gives_the_same_results(tmp_path):
     check_same_with_deferred_updates(program, tmp_path, "entity_representations.0._embeddings.weight")
 
 
+@pytest.mark.long
 def test_lightning_with_clipping_and_resuming_gives_the_same_results(tmp_path):
     lightning = pytest.importorskip("lightning")
 

@@ -10,6 +10,7 @@ launching = pytest.importorskip("tests.torch.ddp.launching")
 pytestmark = pytest.mark.linux
 
 
+@pytest.mark.long
 def test_ranks_fall_back_to_plain_ddp_and_stay_identical(tmp_path):
     require(*ONLY_LOOPBACK, "true")
     done = launching.run(tmp_path, *ONLY_LOOPBACK, *RUN, launching.PROGRAMS / "with_rpc.py")

@@ -44,12 +44,14 @@ def test_torchrun_gets_sparse_updates(tmp_path, compares):
     launching.assert_sparse(launching.only_report(tmp_path, done))
 
 
+@pytest.mark.long
 def test_lightning_ddp_strategy_gets_sparse_updates(tmp_path, compares):
     require_installed("lightning")
     done = launch(tmp_path, PROGRAMS / "with_lightning.py", compares=compares, preload=TORCH)
     launching.assert_sparse(launching.only_report(tmp_path, done))
 
 
+@pytest.mark.long
 def test_transformers_trainer_with_accelerate_gets_sparse_updates(tmp_path, compares):
     require_installed("transformers", "accelerate")
     done = launch(tmp_path, *TORCHRUN, PROGRAMS / "with_transformers.py", compares=compares, preload=TORCH)

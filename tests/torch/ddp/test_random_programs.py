@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.linux, pytest.mark.timeout(900)]
 SOAK_SEEDS = [pytest.param(range(first, first + 50), marks=pytest.mark.soak) for first in range(0, 500, 50)]
 
 
-@pytest.mark.soak_only
+@pytest.mark.long
 @pytest.mark.parametrize("seeds", [range(30), *SOAK_SEEDS], ids=str)
 def test_random_programs_behave_as_under_plain_ddp(seeds):
     done = run_python("-m", compare_random.__name__, *seeds, preload=TORCH, timeout=850)

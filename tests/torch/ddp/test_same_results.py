@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.linux]
 @pytest.mark.parametrize(
     ("num_ranks", "pattern"),
     [
-        (2, r"^(compiled|random_[0-3]$)"),  # CI runs the other programs on three ranks.
+        pytest.param(2, r"^(compiled|random_[0-3]$)", marks=pytest.mark.long),
         (3, "^(?!random|compiled)"),  # A sum over two ranks cannot show a wrong order.
         pytest.param(2, "random", marks=pytest.mark.soak),
         pytest.param(2, "^(?!random|compiled)", marks=pytest.mark.soak),

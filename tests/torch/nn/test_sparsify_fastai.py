@@ -36,6 +36,7 @@ torch.save(results, "results.pt")
 """
 
 
+@pytest.mark.long
 def test_recipe_gets_sparse_updates_and_matches_fastai_and_pytorch_adam(tmp_path):
     as_written, recipe = sides_of(block("optimizers-fastai"))
     with_pytorch = recipe.replace("optim.AdamW", "torch.optim.AdamW").replace("sparsify(learner.model)", "")

@@ -451,6 +451,7 @@ torch.testing.assert_close(stacked.tables.to_tables().state_dict(), original.emb
 """
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_fastais_tabular_model_trains_the_same_when_stacked():
     pytest.importorskip("fastai")

@@ -69,6 +69,7 @@ def test_fullgraph_compile_and_strict_export_work_after_unsparsify():
     torch.testing.assert_close(torch.export.export(model, (IDS,), strict=True).module()(IDS), expected)
 
 
+@pytest.mark.long
 @pytest.mark.linux
 def test_open_pool_keeps_working_across_sparsify_and_unsparsify():
     def loss_of(model, ids):

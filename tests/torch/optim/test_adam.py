@@ -200,6 +200,7 @@ def test_no_weight_becomes_subnormal_with_flush_denormal(name):
     assert (weight == 0).any() and ((weight == 0) | (weight >= tiny)).all()
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_long_training_with_weight_decay_matches_pytorch_and_leaves_no_subnormal_weight(name):
     def train(module):

@@ -358,6 +358,7 @@ for kind in (optim.SGD, optim.SparseAdam, optim.RowWiseAdagrad):
 """
 
 
+@pytest.mark.long
 @pytest.mark.extra_libraries
 def test_pykeen_imported_after_gradquorum_trains_with_our_optimizers(tmp_path):
     if importlib.util.find_spec("pykeen") is None:

@@ -116,7 +116,7 @@ def test_random_loop_matches_one_process_for_any_number_of_workers(pools, seed, 
     torch.testing.assert_close(states["1 workers"], states["2 workers"], rtol=0, atol=0)
 
 
-@pytest.mark.soak_only
+@pytest.mark.long
 @pytest.mark.ray
 def test_random_loops_match_one_process_on_ray(ray_cluster, tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)

@@ -29,7 +29,7 @@ nn = torch.nn
 from tests.torch.pool.plain_loop import PlainLoop  # noqa: E402
 
 pytestmark = [
-    pytest.mark.usefixtures("by_value"),
+    pytest.mark.usefixtures("by_value", "preloaded_torch"),
     pytest.mark.linux,
     pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),
 ]
@@ -539,6 +539,7 @@ def train(folder, *runs):
     return done.returncode, [line.split() for line in done.stdout.splitlines()], done.stderr
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("runs", [["2 5"], pytest.param(["1 20", "2 20", "5 20"], marks=pytest.mark.soak)])
 def test_result_is_bitwise_identical_for_any_worker_count_and_after_kills(tmp_path, runs):
     code, results, errors = train(tmp_path, "1 0", *runs, "2 0 30")

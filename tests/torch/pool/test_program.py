@@ -61,6 +61,7 @@ def test_workers_follow_module_level_devices_models_and_schedulers(files, reques
             list(pool.backward(lambda model, ids: setup.validate(), [ids], timeout=TIMEOUT))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("backend", ["eager", pytest.param("inductor", marks=pytest.mark.soak)])
 def test_script_with_pytorchs_decorators_runs_compiled(backend):
     run_python("-P", Path(__file__).with_name("compiling_script.py"), backend, timeout=10 * TIMEOUT)

@@ -318,6 +318,7 @@ def train_meta_table(folder, num_rows):
     return before, peak_bytes()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("num_rows", "is_absolute"), [(300_000, False), pytest.param(2_000_000, True, marks=pytest.mark.soak)]
 )

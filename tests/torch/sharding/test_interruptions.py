@@ -72,6 +72,7 @@ def save_after_an_interrupt(folder, seed):
     raise RuntimeError("saved")  # DDP's own collectives may be unfinished, so these ranks cannot be used again.
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seeds", [range(24), pytest.param(range(24, 300), marks=pytest.mark.soak)], ids=str)
 def test_save_after_ctrl_c_leaves_one_whole_step_in_the_folder(tmp_path, seeds):
     num_saved = 0

@@ -27,7 +27,7 @@ def assert_trained(folder, num_ranks, start=0):
         torch.testing.assert_close(results["sharded"], results["uninterrupted"], rtol=0, atol=0)
 
 
-@pytest.mark.soak_only
+@pytest.mark.long
 def test_torchrun_restarts_from_the_checkpoint_and_ends_with_the_uninterrupted_result(tmp_path):
     require(*ONLY_LOOPBACK, "true")
     options = ["--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2", "--max-restarts=1"]
@@ -35,7 +35,7 @@ def test_torchrun_restarts_from_the_checkpoint_and_ends_with_the_uninterrupted_r
     assert_trained(tmp_path, 2, start=4)
 
 
-@pytest.mark.soak_only
+@pytest.mark.long
 def test_freshly_started_ranks_with_two_threads_each_give_the_model_of_plain_ddp(tmp_path, monkeypatch):
     require(*ONLY_LOOPBACK, "true")
     monkeypatch.setitem(launching.VARIABLES, "OMP_NUM_THREADS", "2")
@@ -44,6 +44,7 @@ def test_freshly_started_ranks_with_two_threads_each_give_the_model_of_plain_ddp
     assert_trained(tmp_path, 2)
 
 
+@pytest.mark.long
 def test_killed_rank_ends_the_others_in_the_same_step(tmp_path):
     """The process group's timeout is 30 minutes, so a rank that waited for it would fail the test."""
     points = ["before a lookup", "in a lookup", "in backward", "in the gradient exchange"]

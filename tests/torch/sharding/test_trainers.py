@@ -132,6 +132,7 @@ def saved_model(run, name):
     return model.state_dict()
 
 
+@pytest.mark.long
 @pytest.mark.one_case
 @pytest.mark.parametrize("trainer", ["lightning", "accelerate"])
 def test_example_resumes_on_more_ranks_and_keeps_the_best_model_without_gathering(tmp_path, trainer):
@@ -155,6 +156,6 @@ def test_example_resumes_on_more_ranks_and_keeps_the_best_model_without_gatherin
     assert resumed.best_loss < resumed.losses[2]
 
 
-@pytest.mark.soak_only
+@pytest.mark.long
 def test_accelerate_with_adagrad_matches_plain_ddp_after_following_the_advice_of_save_state(tmp_path):
     launch(tmp_path, "accelerate", ACCELERATE_WITH_ADAGRAD, {"adagrad": command("accelerate", 2)})

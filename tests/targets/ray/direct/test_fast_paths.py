@@ -153,6 +153,7 @@ def test_step_of_sync_replicas_makes_no_ray_call_in_chief_or_workers(ray_cluster
         ray_cluster.get(running, timeout=TIMEOUT)
 
 
+@pytest.mark.long
 def test_torch_pool_calls_only_its_workers_through_ray(ray_calls):
     torch = pytest.importorskip("torch")
     model, spy = torch.nn.Sequential(torch.nn.Embedding(16, 2, sparse=True), torch.nn.Linear(2, 1)), ray_calls.spy

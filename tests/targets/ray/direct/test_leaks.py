@@ -93,12 +93,14 @@ print("after the shutdown:", len(ours & set(descriptors())))
 """
 
 
+@pytest.mark.long
 def test_fork_and_shutdown_leave_no_connections(ray_cluster):
     with confined():
         run = run_python("-c", FORK_AND_SHUTDOWN, ray_cluster.get_runtime_context().gcs_address)
     assert run.stdout.splitlines() == ["in the child: 0", "in the parent: 2", "after the shutdown: 0"], run.stderr
 
 
+@pytest.mark.long
 def test_memory_stays_level_over_many_steps(ray_cluster, repeats):
     def usage(_=None):
         gc.collect()

@@ -20,6 +20,7 @@ print(step.outputs[0], os.sched_getaffinity(0) == bound)
 """
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.linux
 def test_workers_have_all_cores_although_openmp_binds_threads():

@@ -73,6 +73,7 @@ def test_documented_pool_example_trains_on_ray(ray_cluster, capsys):
     assert last < min(first, 0.1)
 
 
+@pytest.mark.long
 def test_program_that_saves_gathered_tables_resumes(ray_cluster, ray_pool, tmp_path, monkeypatch, capsys):
     def replace_and_die(*paths, replace=os.replace):
         replace(*paths)
@@ -128,7 +129,7 @@ def test_pytorch_geometric_model_trains_as_in_one_process(ray_cluster):
     torch.testing.assert_close(model.state_dict(), plain[0].state_dict(), rtol=1e-9, atol=1e-12)
 
 
-@pytest.mark.soak_only
+@pytest.mark.long
 def test_result_is_bitwise_identical_with_more_shards_more_workers_and_a_dead_node():
     pytest.importorskip("ray")
     # The child gets its own token: an earlier `ray.init` enables authentication with a token that it cannot find.

@@ -99,6 +99,7 @@ OPTIMIZERS = {
 }
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("kind", OPTIMIZERS)
 def test_optimizer_with_a_scheduler_updates_tables_as_in_one_process(kind, monkeypatch):
     monkeypatch.setattr(reader, "_PIECE_BYTES", 400)  # The tables are then sent in several pieces.
@@ -198,6 +199,7 @@ BODIES = [
 ]
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("body", BODIES)
 def test_loop_body_behaves_as_in_one_process(body):
     assert_like_one_process(two_optimizers, body)
