@@ -46,6 +46,7 @@ def restored_strictly(module, folder):
     return module.read()
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("use", [frozen, compiled_later, loaded_without_its_root, restored_strictly])
 def test_function_needs_only_the_slots_that_it_captures(use, tmp_path):
     def run(module):

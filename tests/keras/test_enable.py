@@ -100,7 +100,7 @@ if __name__ == "__main__":
 FAST = "262,144 x 1   sparse updates on"
 
 
-@pytest.mark.one_case
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("flags", "imports", "optimizer", "words"),
     [

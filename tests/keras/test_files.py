@@ -305,6 +305,7 @@ def test_pickled_slot_does_not_name_gradquorum(dumps):
     assert b"gradquorum" not in dumps(Loop(optimizers.Adam()).optimizer.variables[-1])
 
 
+@pytest.mark.long
 @pytest.mark.posix
 def test_forked_child_saves_keras_values(uninterrupted, tmp_path):
     program = """if True:

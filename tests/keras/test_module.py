@@ -38,7 +38,7 @@ def test_import_changes_no_class_of_keras_and_leaves_out_the_accumulators():
     assert run_python("-c", program, preload=TENSORFLOW).stdout == "[]\n"
 
 
-@pytest.mark.one_case
+@pytest.mark.long
 @pytest.mark.parametrize("backend", ["torch", "jax"])
 def test_another_backend_gets_keras_classes_and_loads_our_config(backend):
     pytest.importorskip(backend)

@@ -30,6 +30,7 @@ LAZY = pytest.mark.parametrize("name", ["RMSprop", "Adam"])
 KEPT_OR_NOT = pytest.mark.parametrize("is_kept", [False, True])
 
 
+@pytest.mark.one_case
 @LAZY
 def test_slots_that_were_kept_read_as_in_keras(name, only_our_updates):
     def run(module):
@@ -66,6 +67,7 @@ def test_written_slots_count_as_in_keras(name, how, only_our_updates):
     assert_close(*both(run))
 
 
+@pytest.mark.one_case
 @LAZY
 def test_steps_with_and_without_xla_may_alternate(name, reasons):
     def run(module):
@@ -403,7 +405,6 @@ def test_written_buffer_counts_after_a_failed_step(needs_our_step):
 
 
 @pytest.mark.long
-@pytest.mark.one_case
 def test_new_model_trains_after_tensorflow_was_reset(kernels):
     program = f"""if True:
         import contextlib

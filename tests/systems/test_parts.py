@@ -38,6 +38,7 @@ def other_system(request, monkeypatch, tmp_path):
     assert not os.listdir()
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("package", ["gradquorum", pytest.param("gradquorum.torch", marks=pytest.mark.frameworks)])
 def test_every_module_and_public_name_imports_without_unix_apis(package):

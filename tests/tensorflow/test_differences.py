@@ -223,6 +223,7 @@ def test_empty_dense_shape_means_unconstrained_only_in_eager_mode(tf, gqtf, appl
             apply_and_take(gqtf, [([1.0, 2.0],)], **options)
 
 
+@pytest.mark.long
 def test_wrong_value_dtype_raises_where_tensorflow_crashes(tf, gqtf):
     script = textwrap.dedent(
         """

@@ -75,6 +75,7 @@ def test_torch_recommender_ends_with_bitwise_identical_results_after_a_kill(tmp_
     torch.testing.assert_close(got, expected, rtol=0, atol=0)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 @pytest.mark.linux
 def test_documented_matrix_factorization_learns(tmp_path):
@@ -89,6 +90,7 @@ def test_documented_matrix_factorization_learns(tmp_path):
     assert float(error) < 0.5  # The error starts above 5.
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 @pytest.mark.linux
 def test_documented_save_and_resume_continues_from_the_saved_step(tmp_path):

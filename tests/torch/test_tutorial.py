@@ -109,6 +109,7 @@ def test_plain_program_prints_the_documented_output(start, options):
     assert_plain_shown(start, done.stdout + done.stderr.replace(HUGE_PAGES_SUFFIX, ""))
 
 
+@pytest.mark.long
 def test_documented_edits_give_sparse_updates_and_the_same_result(monkeypatch, capsys):
     code = PLAIN_EXAMPLE.read_text(encoding="utf-8")
     imports, in_main = re.findall(r"^```diff\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
@@ -183,6 +184,7 @@ def test_another_process_answers_queries_from_the_checkpoint(trained, folder):
     assert_shown(arguments, run(folder, arguments), tolerance=0.15)
 
 
+@pytest.mark.long
 @pytest.mark.linux
 @exporting.QUIET
 def test_frozen_model_has_the_same_auc_in_onnx_runtime_without_gradquorum(begin, trained, folder):

@@ -90,6 +90,7 @@ def test_sparse_reduction_of_a_partitioned_table_with_a_backup_worker_matches_nu
         np.testing.assert_allclose(values, -gradient / np.sqrt(1 + gradient**2), atol=1e-12)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize(("required", "total", "expected"), [(2, 2, 0), (2, 3, 0), (5, 2, 3)])
 def test_chief_starts_with_the_fewest_tokens_by_default(gqtf, program, required, total, expected):
     sync = gqtf.SyncReplicasOptimizer(program.sgd, required, total)

@@ -286,7 +286,7 @@ def test_enable_coexists_with_sparsify_our_optimizers_and_keyed_tables(caplog):
     assert quick_steps() == {"0.weight": 4} and len(keyed) == 12 and not caplog.messages
 
 
-@pytest.mark.one_case
+@pytest.mark.long
 @pytest.mark.linux
 @pytest.mark.parametrize("optim", [torch.optim, gqt.optim], ids=["PyTorch's", "ours"])
 @pytest.mark.usefixtures("preloaded_torch")

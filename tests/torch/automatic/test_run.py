@@ -68,7 +68,7 @@ def assert_reports(done, *ways):
     assert sorted(quick) == sorted(f"{children.ROWS[way]:,}" for way in ways), done.stderr
 
 
-@pytest.mark.one_case
+@pytest.mark.long
 @pytest.mark.parametrize(
     "ways",
     [

@@ -97,6 +97,7 @@ def test_other_optimizers_train_like_separate_tables(name):
             program.assert_same_tables()
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.linux
 def test_worker_pool_computes_a_stacks_gradient():

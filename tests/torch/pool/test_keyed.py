@@ -59,6 +59,7 @@ def test_hook_on_a_table_runs_in_the_chief_on_the_whole_gradient():
     assert seen == [[-1, 5]] and table.weight.grad.rows.tolist() == [[2], [1]]
 
 
+@pytest.mark.one_case
 @pytest.mark.ray
 @pytest.mark.parametrize(
     ("make_optimizer", "num_shards", "num_workers"),

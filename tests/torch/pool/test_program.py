@@ -25,6 +25,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("is_on_ray", [False, pytest.param(True, marks=pytest.mark.ray)])
 def test_workers_follow_module_level_devices_models_and_schedulers(files, request, is_on_ray):
     setup = files.load(
@@ -90,6 +91,7 @@ def test_breakpoint_is_hit_without_workers():
     assert seen == [3, 4]
 
 
+@pytest.mark.long
 def test_later_epochs_need_no_more_open_files_than_the_first():
     def loss_of(tables, epoch):
         import resource

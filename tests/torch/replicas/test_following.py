@@ -200,6 +200,7 @@ print(errors.get())
 """
 
 
+@pytest.mark.long
 def test_forked_worker_without_shared_memory_raises():
     assert "share_memory()" in run_python("-c", FORKED, preload=TORCH).stdout
 
@@ -217,6 +218,7 @@ except gq.InvalidArgumentError as error:
 """
 
 
+@pytest.mark.long
 def test_new_chief_with_a_shared_model_rejects_the_workers_of_an_earlier_one():
     with gq.Server() as server:
         group = server.group({"weight": gq.DenseSpec("float32", (1, 1))}, "model", expected_workers=1, max_per_worker=1)

@@ -17,6 +17,7 @@ def wrap(model):
     return wrapper, keeping.stepper(wrapper, gqt.optim.SGD(model.parameters(), 0.1))
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("kind", KINDS)
 @support.on_ranks
 def test_random_programs_get_pytorchs_result_or_an_error(kind):

@@ -17,6 +17,7 @@ def compare(folder, model):
     return {name for line in report.splitlines() if "shard" in line for name in re.findall(r"(\w+)\.weight", line)}
 
 
+@pytest.mark.long
 def test_deepfm_trains_evaluates_and_saves_as_with_plain_ddp(tmp_path):
     pytest.importorskip("torchfm")
     assert compare(tmp_path, "DeepFM") == {"embedding"}

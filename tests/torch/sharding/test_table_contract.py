@@ -283,12 +283,14 @@ def test_keyed_table_keeps_the_contract(optimizer):
     check_kind("keyed", keyed, optimizer)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("optimizer", ["Adagrad", "Adam"])
 @support.on_ranks
 def test_sharded_table_keeps_the_contract(optimizer):
     check_kind("sharded", embedding, optimizer, shards=True)
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("optimizer", ["Adagrad", "SparseAdam"])
 @support.on_ranks
 def test_sharded_keyed_table_keeps_the_contract(optimizer):

@@ -133,7 +133,6 @@ def saved_model(run, name):
 
 
 @pytest.mark.long
-@pytest.mark.one_case
 @pytest.mark.parametrize("trainer", ["lightning", "accelerate"])
 def test_example_resumes_on_more_ranks_and_keeps_the_best_model_without_gathering(tmp_path, trainer):
     program = INSTRUMENTED_EXAMPLE.format(example=str(ROOT / "examples" / f"sharded_{trainer}.py"))

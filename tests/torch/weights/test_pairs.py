@@ -58,6 +58,7 @@ def test_random_features_change_nothing_and_updates_are_deferred_again(setup, re
             use_at_random(program, 10)
 
 
+@pytest.mark.one_case
 @pytest.mark.linux
 @pytest.mark.parametrize("setup", WITH_MOST_STATE, ids="-".join)
 def test_any_two_features_can_be_used_back_to_back(setup, repeats, tmp_path):

@@ -29,6 +29,7 @@ def on_meta(kind):
     return torch.nn.Sequential(torch.nn.Embedding(keeping.ROWS, 3, device="meta"), torch.nn.Linear(3, 1))
 
 
+@pytest.mark.one_case
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("seed", range(3))
 def test_random_programs_get_pytorchs_result_or_an_error(kind, seed):

@@ -17,7 +17,7 @@ pytestmark = [
 BATCHES = torch.arange(1, 25).split(2)
 
 
-@pytest.mark.one_case
+@pytest.mark.long
 @pytest.mark.parametrize("set_to_none", [True, False])
 def test_zero_grad_before_each_optimizer_step_raises(set_to_none):
     model = nn.Embedding(25, 2, sparse=True)

@@ -65,6 +65,7 @@ with gq.torch.WorkerPool(
 """
 
 
+@pytest.mark.long
 def test_documented_pool_example_trains_on_ray(ray_cluster, capsys):
     before, after = sides_of(block("pool-on-ray"))
     assert block("pool").count(before) == 1
