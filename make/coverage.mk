@@ -1,4 +1,4 @@
-# The lines and branches of `src` that the tiers before the soak run.
+# The lines and branches of `src` that the quick, ci and long tiers run.
 
 .PHONY: coverage coverage-report
 

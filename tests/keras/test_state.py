@@ -425,7 +425,6 @@ def test_new_model_trains_after_tensorflow_was_reset(kernels):
 
 @pytest.mark.long
 @pytest.mark.posix
-@pytest.mark.one_case
 def test_forked_child_loads_and_trains_as_with_keras(kernels, tmp_path):
     program = f"""if True:
         import contextlib, os, signal
