@@ -18,6 +18,7 @@ from gradquorum.torch.nn.keyed import AbstractKeyedEmbedding
 from gradquorum.torch.sharding.shard import FixedShard
 from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
+from gradquorum.torch.weights.watched import flushed_memory
 
 StateDict = dict[str, Any]
 
@@ -73,7 +74,7 @@ class ModelState:
         `shards` has the sharded tables that were saved whole, by the Python `id` of their parameters.
         """
         sharded = {key: shards[one] for key, one in self._ids.items() if one in shards}
-        own_rows = {key: OwnRows(shard, shard.local.flushed_memory("a load")) for key, shard in sharded.items()}
+        own_rows = {key: OwnRows(shard, flushed_memory(shard.local, "a load")) for key, shard in sharded.items()}
         # A module with custom loading code may read its old values, so its tensors are not overwritten in place.
         converted = self._prefixes(custom.converts_state)
         in_place = {key: one for key, one in self._tensors.items() if not key.startswith(converted)}

@@ -17,6 +17,7 @@ from gradquorum.torch.pool.captures import ForeignTensorError
 from gradquorum.torch.pool.compiled import load_script, reduce_compiled
 from gradquorum.torch.weights.copies import reduce_expired
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
+from gradquorum.torch.weights.watched import as_plain
 
 _NUMPY_DTYPES = frozenset({torch.float32, torch.float64, torch.int64, torch.int32, torch.uint8, torch.bool})
 """The common batch dtypes, which convert to NumPy in a single call."""
@@ -131,7 +132,7 @@ def reduce_parameter(parameter: torch.Tensor) -> tuple[Any, ...]:
     # A `SparsifiedWeight` defers the updates of unused rows. A pool on Ray cannot defer updates, so send a plain,
     # up-to-date parameter instead. A pool on one machine pickles its sparsified weights with a different reducer.
     if type(parameter) is SparsifiedWeight:
-        parameter = parameter.as_plain("a pool on Ray")
+        parameter = as_plain(parameter, "a pool on Ray")
     arguments = type(parameter), parameter.detach().as_subclass(torch.Tensor), parameter.requires_grad
     return _parameter, arguments, vars(parameter) or None, None, None, set_attributes
 

@@ -29,6 +29,7 @@ from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight
 from gradquorum.torch.weights.module_table import ModuleTable, remove_from_state
 from gradquorum.torch.weights.row_operations import Rows
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
+from gradquorum.torch.weights.watched import flushed_memory
 
 State = dict[str, Any]
 """An optimizer's state for one parameter."""
@@ -211,7 +212,7 @@ class FixedShard(AbstractShard):
         return state | {name: self._gathered(one.to_dense().numpy()) for name, one in per_row_entries(state).items()}
 
     def _rows(self) -> Floats:
-        return as_array(self.local.flushed_memory("an access to the whole table"))
+        return as_array(flushed_memory(self.local, "an access to the whole table"))
 
     def _chunks(self, num_rows: int) -> Iterator[slice]:
         return slices(num_rows, _CHUNK_ELEMENTS // self.spec.shape[1])

@@ -20,6 +20,7 @@ from gradquorum.torch.sharding.shard import FixedShard
 from gradquorum.torch.weights.base import name_of
 from gradquorum.torch.weights.initializers import as_drawing
 from gradquorum.torch.weights.remote import AbstractRemoteTable
+from gradquorum.torch.weights.watched import flushed_memory
 
 Write = Callable[[], None]
 
@@ -47,7 +48,7 @@ def as_write(shard: FixedShard, function: Function, args: Sequence[Any], kwargs:
 def _apply(shard: FixedShard, function: Function, others: Sequence[Any], kwargs: dict[str, Any]) -> None:
     numbers = [one if one is None or isinstance(one, str) else float(one) for one in (*others, *kwargs.values())]
     shard.channel.announce(f"{name_of(function)} of {shard.name} with {numbers}")
-    function(shard.local.flushed_memory(name_of(function)), *others, **kwargs)
+    function(flushed_memory(shard.local, name_of(function)), *others, **kwargs)
     shard.note_write()
 
 

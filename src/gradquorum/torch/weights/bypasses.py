@@ -21,7 +21,7 @@ from gradquorum.torch.weights.kept import unwatch_kept_tensors
 from gradquorum.torch.weights.partial import PartialTensor
 from gradquorum.torch.weights.row_operations import AbstractRowGradient
 from gradquorum.torch.weights.table import AbstractTableWeight
-from gradquorum.torch.weights.watched import Watched
+from gradquorum.torch.weights.watched import Watched, as_plain, flush_for_full_access, flushed_memory
 
 _WITHOUT_MEMORY = AbstractTableWeight, AbstractRowGradient, PartialTensor
 
@@ -77,21 +77,21 @@ def _export(original: Function, /, *args: object, **kwargs: object) -> object:
     # Some exporters take a TorchScript module or graph, which may use any table. So bring all tables up to date.
     if not (args and isinstance(args[0], Tensor)):
         use_all_tables("an export")
-    args = replaced(Watched, lambda one: one.as_plain("an export"), args)
+    args = replaced(Watched, lambda one: as_plain(one, "an export"), args)
     return original(*replaced(TableGradient, TableGradient.dense, args), **kwargs)
 
 
 def _make_parameter(original: Function, kind: type, data: object = None, requires_grad: bool = True) -> object:
     """Make `Parameter(data)` return a plain parameter if `data` is `Watched`. PyTorch would keep the subclass."""
     if isinstance(data, Watched):
-        data = data.flushed_memory("Parameter")
+        data = flushed_memory(data, "Parameter")
     return original(kind, data, requires_grad)
 
 
 def _before_assignment(other: Tensor, value: Tensor) -> None:
     """Prepare for ``other.data = value``, after which a plain tensor shares the memory of `value`."""
     if isinstance(value, Watched):
-        value.deferred.prepare_full_access(value, "an assignment to .data")
+        flush_for_full_access(value, "an assignment to .data")
     elif type(value) is TableGradient:
         value.expose_memory()
     elif isinstance(value, _WITHOUT_MEMORY) and not isinstance(other, _WITHOUT_MEMORY) and value.numel():

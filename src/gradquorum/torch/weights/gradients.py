@@ -39,7 +39,10 @@ class _Content:
     """Ascending and unique. They are never modified, so gradients may share them."""
     rows: Tensor
     dense: Tensor | None = None
-    """The dense values of a `TableGradient`, once an operation has needed them. `ids` and `rows` are then empty."""
+    """The dense values of a `TableGradient`, once an operation has needed them.
+
+    They then replace `ids` and `rows`. Those stay as they were, because another thread may be about to read them.
+    """
     needed_at: str | None = None
     """The line of user code that needed the dense values. `gradquorum run` reports it at exit."""
 
@@ -184,8 +187,9 @@ class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
         # `torch.compile` gets here with `FakeTensorMode` active. Disabling dispatch makes the result a real tensor.
         with torch.inference_mode(False), _compat.undispatched():
             if content.dense is None:
-                content.dense = self.rows.new_zeros(self.shape).index_copy_(0, *self.stored)
-                content.ids, content.rows = (one.clone() for one in self._no_rows())
+                values = self.rows.new_zeros(self.shape).index_copy_(0, *self.stored)
+                # Another thread may have been faster, and may have written to its values.
+                content.dense = values if content.dense is None else content.dense
                 content.needed_at = user_call_site()
             return content.dense.detach()
 
@@ -225,6 +229,7 @@ class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
         # Zeroing makes the gradient sparse again, unless the program can still read the dense values.
         dense = content.dense
         if kind == "zero" and dense is not None and _compat.num_users(dense) == 1 and not is_handed_out(dense):
+            self._set_terms([None])
             content.dense = None
         if not all(has_rows(one) and one.shape == self.shape and one.dtype is self.dtype for one in operands):
             return False

@@ -127,8 +127,9 @@ def become(tensor: Tensor, content: Tensor, grad: Tensor | None) -> bool:
         content.grad = grad
         if not (_may_swap(tensor) and _may_swap(content)):
             return False
-        # Python does not switch threads from here until `swap_contents` returns, so no thread sees half a swap.
-        tensor.__class__, content.__class__ = content.__class__, tensor.__class__
+        # Audit hooks run before each change of class, and Python may switch threads in them. So `tensor` changes last.
+        # There is no switch from then until `swap_contents` returns, so no thread sees half a swap.
+        content.__class__, tensor.__class__ = tensor.__class__, content.__class__
         tensor.__dict__, content.__dict__ = content.__dict__, tensor.__dict__
         _compat.swap_contents(tensor, content)
         content.grad = None

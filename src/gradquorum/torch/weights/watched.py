@@ -77,6 +77,9 @@ class Watched(Tensor):
     read memory directly. `__torch_dispatch__` intercepts code that bypasses `__torch_function__`, such as
     `torch.tensor` and TorchScript.
 
+    Another thread may make the tensor plain at any time, which takes away this class's attributes. `__torch_function__`
+    then starts the call over. The other methods that override `Tensor`'s use only functions that accept a plain tensor.
+
     Attributes:
         deferred: the deferred updates of the tensor's table.
     """
@@ -93,15 +96,6 @@ class Watched(Tensor):
     def memory(self) -> Tensor:
         """Return a plain tensor that shares this tensor's memory, without bringing any row up to date."""
         return memory_of(self)
-
-    def flushed_memory(self, what: str) -> Tensor:
-        """Flush, and return a plain tensor that shares this tensor's memory. `what` names the cause in the report."""
-        deferred = self.deferred
-        # Optimizer steps defer no updates while a plain tensor shares the memory. The lock keeps another thread from
-        # running a step after the flush but before the plain tensor exists.
-        with deferred.lock:
-            deferred.prepare_full_access(self, what)
-            return memory_of(self)
 
     def readable(self) -> Tensor | None:
         """Return a plain tensor that shares this tensor's memory if all rows are up to date, otherwise None."""
@@ -134,8 +128,8 @@ class Watched(Tensor):
     def __cuda_array_interface__(self) -> object:
         """Describe the memory to CuPy or Numba, which may then read it at any time."""
         if not self.is_cuda or self.requires_grad:
-            return self.memory().requires_grad_(self.requires_grad).__cuda_array_interface__  # This raises.
-        memory = self.flushed_memory("__cuda_array_interface__")
+            return memory_of(self).requires_grad_(self.requires_grad).__cuda_array_interface__  # This raises.
+        memory = flushed_memory(self, "__cuda_array_interface__")
         give_out(memory, "data_ptr")
         return memory.__cuda_array_interface__
 
@@ -144,7 +138,7 @@ class Watched(Tensor):
         if torch.compiler.is_dynamo_compiling():
             return torch.detach(self)
         if _compat.is_called_for_state_dict():
-            return track(self.flushed_memory("state_dict"))
+            return track(flushed_memory(self, "state_dict"))
         return Tensor.detach(self)
 
     @classmethod
@@ -152,43 +146,18 @@ class Watched(Tensor):
         cls, function: Callable[..., Any], types: Sequence[type], args: Sequence[Any] = (), kwargs: Any = None
     ) -> Any:
         kwargs = kwargs or {}
-        if function is embedding and cls is not Alias and not torch.is_grad_enabled():
-            # This is the fast path for evaluating a model. `current` is a cached plain tensor with up-to-date rows.
-            # `is_transformed` detects tracing and `torch.func`, which must see the real weight.
-            ids, weight = args
-            is_usual = type(ids) is Tensor and kwargs["max_norm"] is kwargs["padding_idx"] is None
-            if is_usual and (current := weight.deferred.current) is not None and not _compat.is_transformed():
-                return torch.embedding(current, ids)
-        with _compat.unguarded():
-            if function in LOOKUPS and (rows := _look_up(function, args, kwargs)) is not None:
-                return rows
-            name = name_of(function)
-            if name in _NEED_NO_FLUSH:
-                return function(*args, **kwargs)
-            if name == "__setitem__" and (ids := written_ids(*args)) is not None:
-                args[0].deferred.use_rows(args[0], ids)
-                with _compat.undispatched():
-                    return function(*args)
-            if name in ("data", "detach") and args:
-                return _alias(function, args[0])
-            if name == "data=" and args[0] is args[1]:  # A no-op `Module.to` runs `weight.data = weight`.
-                return None
-            if name in ADDRESSES or name in STORAGES:
-                # Savers such as safetensors read a `state_dict` through its addresses. The compiler reads no values.
-                is_for_saving = _compat.is_in_compiler() or any(one is args[0] for one, _ in tracked())
-                return give_out(args[0].flushed_memory(name), name, is_for_saving=is_for_saving)
-            if name not in _MAY_DO_NOTHING:
-                _prepare_full_access(name, (*args, *kwargs.values()))
-                # Autocast would miss the parts of an operation such as `einsum`. In this mode, PyTorch takes it apart
-                # only after `__torch_dispatch__`.
-                if torch.is_inference_mode_enabled() and written_by(name, args, kwargs) is None:
-                    args, kwargs = replaced(Watched, memory_of, (args, kwargs))
-            if name in READ_MEMORY and isinstance(args[0], Watched):
-                return function(args[0].memory().requires_grad_(args[0].requires_grad), *args[1:], **kwargs)
-            if all(kind is Tensor or issubclass(kind, Watched) for kind in types):
-                return function(*args, **kwargs)
-            # Let the other tensor subclass handle the call, as it would with a plain parameter.
-            args, kwargs = replaced(Watched, lambda one: one.view_as(one), (args, kwargs))
+        try:
+            if function is embedding and cls is not Alias and not torch.is_grad_enabled():
+                # This is the fast path for evaluating a model. `current` is a cached plain tensor with up-to-date rows.
+                # `is_transformed` detects tracing and `torch.func`, which must see the real weight.
+                ids, weight = args
+                is_usual = type(ids) is Tensor and kwargs["max_norm"] is kwargs["padding_idx"] is None
+                if is_usual and (current := weight.deferred.current) is not None and not _compat.is_transformed():
+                    return torch.embedding(current, ids)
+            return _intercept(function, types, args, kwargs)
+        except AttributeError as error:
+            if not _has_become_plain(error, (*args, *kwargs.values())):
+                raise
         return function(*args, **kwargs)
 
     @classmethod
@@ -198,7 +167,7 @@ class Watched(Tensor):
         name, kwargs = name_of(operator), kwargs or {}
         if name not in _NEED_NO_FLUSH:
             for one in find(Watched, (*args, *kwargs.values())):
-                one.deferred.prepare_full_access(one, name)
+                flush_for_full_access(one, name)
         # Turning dispatch off would hide the operator from a tracer.
         if all(issubclass(kind, Watched) for kind in types) and not _compat.is_simulated():
             with _compat.unguarded(), _compat.undispatched():
@@ -206,23 +175,15 @@ class Watched(Tensor):
         args, kwargs = replaced(Watched, memory_of, (args, kwargs))
         return operator(*args, **kwargs)
 
-    def as_plain(self, what: str) -> Tensor:
-        """Return the equivalent plain tensor or parameter, with the user's attributes."""
-        plain = self.flushed_memory(what).requires_grad_(self.requires_grad)
-        if isinstance(self, torch.nn.Parameter):
-            plain = torch.nn.Parameter(plain, self.requires_grad)
-        vars(plain).update(vars(self))
-        return plain
-
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
         """Pickle as a plain tensor, which loads with ``weights_only=True`` and without this package."""
-        return self.as_plain("pickling").__reduce_ex__(protocol)
+        return as_plain(self, "pickling").__reduce_ex__(protocol)
 
     def __deepcopy__(self, memo: dict[int, object]) -> Tensor:
-        return copy.deepcopy(self.as_plain("deepcopy"), memo)
+        return copy.deepcopy(as_plain(self, "deepcopy"), memo)
 
     def __repr__(self) -> str:
-        return repr(self.as_plain("repr"))
+        return repr(as_plain(self, "repr"))
 
 
 class Alias(Watched, metaclass=TransparentTensorMeta):
@@ -241,7 +202,85 @@ class Alias(Watched, metaclass=TransparentTensorMeta):
 
 
 # `multiprocessing` finds its way to send a tensor by the exact class. Its default fails for a tensor on a GPU.
-register_reducer(Alias, lambda alias: reduce_tensor(alias.as_plain("pickling")))
+register_reducer(Alias, lambda alias: reduce_tensor(as_plain(alias, "pickling")))
+
+
+def flushed_memory(tensor: Tensor, what: str) -> Tensor:
+    """Flush, and return a plain tensor that shares a tensor's memory. `what` names the cause in the report."""
+    deferred = _deferred_of(tensor)
+    if deferred is None:
+        return memory_of(tensor)
+    # Optimizer steps defer no updates while a plain tensor shares the memory. The lock keeps another thread from
+    # running a step after the flush but before the plain tensor exists.
+    with deferred.lock:
+        deferred.prepare_full_access(tensor, what)
+        return memory_of(tensor)
+
+
+def as_plain(tensor: Tensor, what: str) -> Tensor:
+    """Return the equivalent plain tensor or parameter, with the user's attributes."""
+    plain = flushed_memory(tensor, what).requires_grad_(tensor.requires_grad)
+    if isinstance(tensor, torch.nn.Parameter):
+        plain = torch.nn.Parameter(plain, tensor.requires_grad)
+    vars(plain).update(vars(tensor))
+    return plain
+
+
+def flush_for_full_access(tensor: Tensor, what: str) -> None:
+    """Bring all rows of a tensor up to date for the operation `what`."""
+    if (deferred := _deferred_of(tensor)) is not None:
+        deferred.prepare_full_access(tensor, what)
+
+
+def _deferred_of(tensor: Tensor) -> DeferredUpdates | None:
+    """Return the deferred updates of a `Watched` tensor, or None if another thread has just made it plain."""
+    return getattr(tensor, "deferred", None)
+
+
+def _has_become_plain(error: AttributeError, arguments: Sequence[object]) -> bool:
+    """Return whether an argument lacked one of our attributes, because another thread had just made it plain."""
+    is_ours = error.name in Attributes.__slots__ or error.name in vars(Watched)
+    return is_ours and any(one is error.obj for one in find(Tensor, arguments))
+
+
+def _intercept(
+    function: Callable[..., object], types: Sequence[type], args: Sequence[Any], kwargs: dict[str, object]
+) -> object:
+    """Run a PyTorch function that has `Watched` arguments.
+
+    The call may start over at any use of an attribute of `Watched`. So whatever comes before must be safe to repeat.
+    """
+    with _compat.unguarded():
+        if function in LOOKUPS and (rows := _look_up(function, args, kwargs)) is not None:
+            return rows
+        name = name_of(function)
+        if name in _NEED_NO_FLUSH:
+            return function(*args, **kwargs)
+        if name == "__setitem__" and (ids := written_ids(*args)) is not None:
+            args[0].deferred.use_rows(args[0], ids)
+            with _compat.undispatched():
+                return function(*args)
+        if name in ("data", "detach") and args:
+            return _alias(function, args[0])
+        if name == "data=" and args[0] is args[1]:  # A no-op `Module.to` runs `weight.data = weight`.
+            return None
+        if name in ADDRESSES or name in STORAGES:
+            # Savers such as safetensors read a `state_dict` through its addresses. The compiler reads no values.
+            is_for_saving = _compat.is_in_compiler() or any(one is args[0] for one, _ in tracked())
+            return give_out(flushed_memory(args[0], name), name, is_for_saving=is_for_saving)
+        if name not in _MAY_DO_NOTHING:
+            _prepare_full_access(name, (*args, *kwargs.values()))
+            # Autocast would miss the parts of an operation such as `einsum`. In this mode, PyTorch takes it apart
+            # only after `__torch_dispatch__`.
+            if torch.is_inference_mode_enabled() and written_by(name, args, kwargs) is None:
+                args, kwargs = replaced(Watched, memory_of, (args, kwargs))
+        if name in READ_MEMORY and isinstance(args[0], Watched):
+            return function(args[0].memory().requires_grad_(args[0].requires_grad), *args[1:], **kwargs)
+        if all(kind is Tensor or issubclass(kind, Watched) for kind in types):
+            return function(*args, **kwargs)
+        # Let the other tensor subclass handle the call, as it would with a plain parameter.
+        args, kwargs = replaced(Watched, lambda one: one.view_as(one), (args, kwargs))
+    return function(*args, **kwargs)
 
 
 def _look_up(function: Callable[..., Tensor], args: Sequence[Any], kwargs: dict[str, object]) -> Tensor | None:
@@ -250,8 +289,6 @@ def _look_up(function: Callable[..., Tensor], args: Sequence[Any], kwargs: dict[
     if len(args) <= position or not isinstance(weight := args[position], Watched):
         return None
     weight.deferred.record_reading_thread()
-    if not isinstance(weight, Watched):  # The training thread has just made the weight a plain parameter.
-        return None
     if _compat.is_transformed():  # Tracing and `torch.func` transforms would not see our kernels.
         return None
     try:
@@ -268,7 +305,7 @@ def _prepare_full_access(name: str, arguments: Sequence[object]) -> None:
     """Flush each `Watched` tensor among the arguments of the function `name`."""
     watched = find(Watched, arguments)
     for one in watched:
-        one.deferred.prepare_full_access(one, name)
+        flush_for_full_access(one, name)
     if watched and isinstance(watched[0], Watched):
         watched[0].count_read(OPERATION_COST)  # Call this last, because it may make the tensor a plain parameter.
 
