@@ -244,7 +244,7 @@ def _has_become_plain(error: AttributeError, arguments: Sequence[object]) -> boo
 
 
 def _intercept(
-    function: Callable[..., object], types: Sequence[type], args: Sequence[Any], kwargs: dict[str, object]
+    function: Callable[..., Tensor], types: Sequence[type], args: Sequence[Any], kwargs: dict[str, object]
 ) -> object:
     """Run a PyTorch function that has `Watched` arguments.
 

@@ -168,14 +168,20 @@ def test_idle_connection_to_a_restarted_actor_loses_no_call(stage):
 @pytest.mark.parametrize("error", [KeyboardInterrupt, TimeoutError])
 def test_signal_inside_a_frame_reaches_the_caller_and_loses_nothing(stage, relay, side, error):
     def on_alarm(*_):
-        raise error
+        if errors:
+            raise errors.pop()
 
     def interrupt(pipe):
         waiting.wait(TIMEOUT)
-        signal.pthread_kill(threading.main_thread().ident, signal.SIGALRM)
+        # A signal that arrives just before a system call does not interrupt that call, so repeat it.
+        while errors:
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGALRM)
+            interrupted.wait(0.1)
+        silent.set()
         interrupted.wait(TIMEOUT)
 
-    handle, waiting, interrupted = stage.connected(), threading.Event(), threading.Event()
+    handle, errors = stage.connected(), [error]
+    waiting, interrupted, silent = threading.Event(), threading.Event(), threading.Event()
     relay.halfway("add", side, interrupt)
     call = handle.add.remote(ones(1000))
     before = signal.signal(signal.SIGALRM, on_alarm)
@@ -183,9 +189,12 @@ def test_signal_inside_a_frame_reaches_the_caller_and_loses_nothing(stage, relay
         with pytest.raises(error):
             waiting.set()
             result(call)
+        assert not errors
     finally:
-        signal.signal(signal.SIGALRM, before)
+        errors.clear()
         interrupted.set()
+        silent.wait(TIMEOUT)
+        signal.signal(signal.SIGALRM, before)
     assert (result(call), stage.actor.runs) == (1000, ["add"])
 
 
