@@ -154,5 +154,5 @@ assert seen == [True] * 4, seen
 
 @pytest.mark.slow
 def test_table_is_whole_wherever_an_audit_hook_lets_another_thread_run():
-    """Importing PyTorch's compiler installs such a hook, through `filelock`. A hook cannot be removed."""
+    """`torch.compile` installs such a hook, through `filelock`. This needs a process, as no hook can be removed."""
     run_python("-c", AUDITED, preload=TORCH)
