@@ -15,6 +15,8 @@ from tests.interpreters import TORCH, run_python
 torch = pytest.importorskip("torch")
 is_deferring = pytest.importorskip("tests.torch.weights.programs").is_deferring
 make_plain = pytest.importorskip("gradquorum.torch.weights.sparsified").make_plain
+gradients = pytest.importorskip("gradquorum.torch.weights.gradients")
+num_users = pytest.importorskip("gradquorum.torch._compat").num_users
 functional = torch.nn.functional
 
 IDS = torch.arange(5)
@@ -40,13 +42,16 @@ class Training:
         self.table = torch.nn.Embedding(128, 2).double()
         self.weight = self.table.weight
         self.optimizer = torch.optim.Adam([self.weight], 0.1)
+        self.train()
+        self.moment = self.optimizer.state[self.weight]["exp_avg"]
+        self.lock = self.weight.deferred.lock
+        assert is_deferring(self.weight)
+
+    def train(self):
         for step in range(3):
             self.optimizer.zero_grad()
             self.table(IDS + step).sin().sum().backward()
             self.optimizer.step()
-        self.moment = self.optimizer.state[self.weight]["exp_avg"]
-        self.lock = self.weight.deferred.lock
-        assert is_deferring(self.weight)
 
 
 def check_at_every_line(call, meanwhile):
@@ -56,7 +61,8 @@ def check_at_every_line(call, meanwhile):
         training, lines = Training(), itertools.count()
 
         def trace(frame, event, argument):
-            if event == "line" and not training.lock._is_owned() and next(lines) == paused_line:
+            is_locked = training.lock._is_owned() or gradients._lock._is_owned()
+            if event == "line" and not is_locked and next(lines) == paused_line:
                 thread.submit(meanwhile, training).result()
             return trace if frame.f_code.co_filename.startswith(PACKAGE) else None
 
@@ -110,23 +116,89 @@ def test_step_applies_a_gradient_that_becomes_dense_meanwhile():
     check_at_every_line(lambda run: run.optimizer.step(), lambda run: run.weight.grad.numpy())
 
 
-def test_gradient_keeps_a_write_while_two_threads_make_it_dense():
-    def write(run):
-        run.weight.grad.numpy()[0] = 7
+WRITES = {
+    "clipping": lambda run: torch.nn.utils.clip_grad_norm_(run.weight, 0.1),
+    "accumulation": lambda run: run.table(IDS).sum().backward(),
+    "zeroing": lambda run: run.optimizer.zero_grad(set_to_none=False),
+    "freezing rows": lambda run: run.weight.grad.__setitem__(IDS, 0),
+    "unscaling": lambda run: gradients.divide_in_place(run.weight.grad, torch.tensor(2.0)),
+    "GradScaler": lambda run: torch._amp_foreach_non_finite_check_and_unscale_(
+        [run.weight.grad], torch.zeros(1), torch.tensor([0.5])
+    ),
+}
 
-    check_at_every_line(lambda run: run.weight.grad.numpy(), write)
+
+@pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
+def test_gradient_keeps_a_write_if_it_becomes_dense_meanwhile(write):
+    check_at_every_line(write, lambda run: run.weight.grad.std())
+
+
+def test_gradient_keeps_a_write_while_it_becomes_dense():
+    check_at_every_line(lambda run: run.weight.grad.numpy(), lambda run: run.weight.grad.mul_(2))
+
+
+def test_zeroing_a_dense_gradient_drops_its_outdated_rows():
+    grad = Training().weight.grad
+    with torch.inference_mode():
+        grad.add_(grad)
+    grad.std()
+    grad.zero_()
+    grad[:3] = 0
+    assert grad.rows.untyped_storage().nbytes() == 0 and not grad.any()
+
+
+def test_old_form_of_a_moment_lives_until_a_running_call_has_ended():
+    """A method borrows the C++ tensor. Freeing it during the call could crash."""
+    run, seen = Training(), []
+
+    def release_once(value):
+        if not seen:
+            thread.submit(make_plain, run.weight).result()
+            seen.append(thread.submit(num_users, run.moment).result())
+        return value
+
+    with ThreadPoolExecutor(1) as thread:
+        run.moment.apply_(release_once)
+    # The users are the moment, its old form, and the plain tensor that `apply_` runs on.
+    assert seen == [3] and num_users(run.moment) == 1
+
+
+def test_plain_form_of_a_moment_lives_while_updates_are_deferred():
+    run = Training()
+    with torch._C.DisableTorchFunctionSubclass():
+        assert num_users(run.moment) == 3  # The third is the table of deferred updates.
+        run.weight.deferred.flush()
+        assert num_users(run.moment) == 1
+
+
+def test_training_does_not_break_a_deepcopy_of_a_moment():
+    run = Training()
+    run.optimizer.state_dict()  # This makes the moments plain.
+
+    class Memo(dict):
+        def __contains__(self, key):  # `Tensor.__deepcopy__` asks this first.
+            thread.submit(run.train).result()
+            return False
+
+    with ThreadPoolExecutor(1) as thread:
+        other = copy.deepcopy(run.moment, Memo())
+    assert type(other) is torch.Tensor and torch.equal(other, run.moment)
+    assert not is_deferring(run.weight)
+    run.train()
+    assert is_deferring(run.weight)
 
 
 def test_attribute_error_of_a_hook_reaches_the_program():
     run, calls = Training(), []
+    loss = run.table(IDS).sum()
 
     def hook(grad):
         calls.append(grad)
-        return run.weight.missing
+        return loss.policy
 
     run.weight.register_hook(hook)
-    with pytest.raises(AttributeError, match="missing"):
-        run.weight.backward(torch.ones(128, 2))
+    with pytest.raises(AttributeError, match="policy"):
+        torch.autograd.grad(loss, run.weight, retain_graph=True)
     assert len(calls) == 1
 
 

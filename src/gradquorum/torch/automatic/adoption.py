@@ -90,8 +90,8 @@ class AdoptedTables:
             return "it is a tensor, not an nn.Parameter"
         if _compat.has_compiled():  # Compiled code may read the table's memory directly, or require a single graph.
             return IS_COMPILED
-        if not vars(weight).keys().isdisjoint(Attributes.__slots__):
-            return f"it has an attribute {' or '.join(Attributes.__slots__)}, and we need these names"
+        if taken := vars(weight).keys() & Attributes.__slots__:
+            return f"it has an attribute {min(taken)}, and we need that name"
         with self._lock:
             self.patch_pytorch()
             self._release_patches = self._release_patches or self._make_release_patches()

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from gradquorum.torch.tensors import SUPPORTED_DTYPES
-from gradquorum.torch.weights.gradients import has_rows
+from gradquorum.torch.weights.gradients import divide_in_place
 from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
@@ -37,7 +37,7 @@ def unscale(optimizer: Optimizer, parameters: Iterable[Tensor]) -> bool:
             if type(grad) is Tensor and grad.is_sparse:  # The gradients of two tables may share their values.
                 parameter.grad = grad / scale.to(grad.device)
             elif grad is not None:
-                (grad.rows if has_rows(grad) else grad).div_(scale.to(grad.device))
+                divide_in_place(grad, scale.to(grad.device))
     return True
 
 

@@ -14,6 +14,8 @@ from torch.multiprocessing.reductions import reduce_tensor
 
 from gradquorum.api.reattaching import register_reducer
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.system.forks import at_fork
+from gradquorum.core.system.locks import new_rlock
 from gradquorum.torch import _compat
 from gradquorum.torch.weights.addresses import ADDRESSES, STORAGES, give_out, is_handed_out
 from gradquorum.torch.weights.base import READ_MEMORY, TransparentTensorMeta, name_of, replaced, user_call_site
@@ -29,6 +31,20 @@ from gradquorum.torch.weights.row_operations import (
 
 USE_OURS = "update a keyed table with SGD, Adagrad, RowWiseAdagrad or SparseAdam from gradquorum.torch.optim"
 """The advice in errors about updating a keyed table."""
+
+_lock = new_rlock()
+"""Held while a `TableGradient` becomes dense, and while its rows change.
+
+A thread that only reads a gradient can make it dense. A write to the rows meanwhile would be lost.
+"""
+
+
+def _renew_lock() -> None:
+    global _lock
+    _lock = new_rlock()
+
+
+at_fork(after_in_child=_renew_lock)
 
 
 @dataclasses.dataclass
@@ -76,7 +92,8 @@ class RowGradient(AbstractRowGradient):
 
     def take_over(self, other: RowGradient) -> None:
         """Give this gradient and its aliases the values of `other`, without a copy."""
-        vars(self.content).update(vars(other.content))
+        with _lock:
+            vars(self.content).update(vars(other.content))
 
     def _terms(self) -> Terms:
         return [self.stored]
@@ -185,11 +202,9 @@ class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
         """Materialize the gradient, and return a plain tensor. Writes to that tensor change the gradient."""
         content = self.content
         # `torch.compile` gets here with `FakeTensorMode` active. Disabling dispatch makes the result a real tensor.
-        with torch.inference_mode(False), _compat.undispatched():
+        with _lock, torch.inference_mode(False), _compat.undispatched():
             if content.dense is None:
-                values = self.rows.new_zeros(self.shape).index_copy_(0, *self.stored)
-                # Another thread may have been faster, and may have written to its values.
-                content.dense = values if content.dense is None else content.dense
+                content.dense = self.rows.new_zeros(self.shape).index_copy_(0, *self.stored)
                 content.needed_at = user_call_site()
             return content.dense.detach()
 
@@ -210,26 +225,32 @@ class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
     def __setitem__(self, index: Any, value: Any) -> None:
         """Set elements. ``grad[rows] = 0``, a common way to freeze rows, keeps the gradient sparse."""
         picks_rows = type(index) in (int, slice) or (type(index) is Tensor and index.ndim == 1)
-        if has_rows(self) and picks_rows and type(value) in (int, float) and value == 0:
-            if self.is_cpu:  # NumPy does not write the zeros.
-                is_picked = torch.from_numpy(np.zeros(len(self), bool))
-            else:
-                is_picked = self.rows.new_zeros(len(self), dtype=torch.bool)
-            is_picked[index] = True
-            self.rows[is_picked[self.content.ids]] = 0
-        else:
-            super().__setitem__(index, value)
+        with _lock:
+            if has_rows(self) and picks_rows and type(value) in (int, float) and value == 0:
+                if self.is_cpu:  # NumPy does not write the zeros.
+                    is_picked = torch.from_numpy(np.zeros(len(self), bool))
+                else:
+                    is_picked = self.rows.new_zeros(len(self), dtype=torch.bool)
+                is_picked[index] = True
+                self.rows[is_picked[self.content.ids]] = 0
+                return
+        super().__setitem__(index, value)
 
     def expose_memory(self) -> None:
         """Make the dense values the storage of `self`, so that code that bypasses `__torch_dispatch__` sees them."""
         _DATA.__set__(self, self.dense())
+
+    def _on_rows(self, call: Call) -> Tensor | None:
+        with _lock:
+            return super()._on_rows(call)
 
     def _allows(self, call: Call, operands: Sequence[Self], of_other_rows: Tensor | None) -> bool:
         kind, content = call.kind, self.content
         # Zeroing makes the gradient sparse again, unless the program can still read the dense values.
         dense = content.dense
         if kind == "zero" and dense is not None and _compat.num_users(dense) == 1 and not is_handed_out(dense):
-            self._set_terms([None])
+            with torch.inference_mode(False):  # Views would keep the outdated rows' memory.
+                content.ids, content.rows = map(Tensor.clone, self._no_rows())
             content.dense = None
         if not all(has_rows(one) and one.shape == self.shape and one.dtype is self.dtype for one in operands):
             return False
@@ -254,7 +275,8 @@ class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
         if name == "mean" and not kwargs and len(args) == 1 and has_rows(args[0]):
             return args[0].rows.sum() / args[0].numel()
         if name == "_amp_foreach_non_finite_check_and_unscale_" and args[2].isfinite():
-            return operator(*replaced(cls, lambda one: one.rows if has_rows(one) else one.dense(), args))
+            with _lock:
+                return operator(*replaced(cls, lambda one: one.rows if has_rows(one) else one.dense(), args))
         # An in-place view operation changes the shape or storage, so the gradient must adopt the result.
         if torch.Tag.inplace_view in operator.tags and type(args[0]) is cls:
             args[0].data = operator(*replaced(cls, cls.dense, args), **kwargs)
@@ -291,6 +313,12 @@ register_reducer(TableGradient, lambda grad: reduce_tensor(grad.dense()))
 def has_rows(grad: object) -> TypeGuard[TableGradient]:
     """Return whether `grad` is a `TableGradient` that has not been materialized."""
     return type(grad) is TableGradient and grad.content.dense is None
+
+
+def divide_in_place(grad: Tensor, divisor: Tensor) -> None:
+    """Divide a gradient by a number that is not zero. Unlike `div_`, this need not read that number from a GPU."""
+    with _lock:
+        (grad.rows if has_rows(grad) else grad).div_(divisor)
 
 
 def as_slices(grad: Any) -> Any:

@@ -22,7 +22,7 @@ from gradquorum.torch.weights.base import memory_of
 from gradquorum.torch.weights.deferred import DeferredUpdates, flush_if_private
 from gradquorum.torch.weights.state_dicts import Record, tracked
 from gradquorum.torch.weights.swapping import become
-from gradquorum.torch.weights.watched import Alias, Watched, as_plain
+from gradquorum.torch.weights.watched import Alias, Watched, as_plain, stop_watching
 
 _COPIERS = Tensor.__deepcopy__.__code__, Tensor.__reduce_ex__.__code__
 """These methods check a tensor's class more than once, so the class must not change while they run."""
@@ -92,7 +92,7 @@ def unwatch_kept_tensors() -> None:
     for tensor, record in tracked():
         if type(tensor) is Alias and tensor.is_leaf:
             with tensor.deferred.lock:
-                if become(tensor, as_plain(tensor, "a kept state_dict"), tensor.grad):
+                if stop_watching(tensor, as_plain(tensor, "a kept state_dict"), tensor.grad):
                     record.predecessor = None
 
 

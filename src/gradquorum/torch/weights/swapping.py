@@ -2,6 +2,9 @@
 
 A swap gives the Python object a new C++ tensor, the *successor*. Autograd graphs from before the swap still point to
 the old C++ tensor, the *predecessor*. So this module forwards the predecessor's gradients to the successor.
+
+A method of a tensor only borrows the C++ tensor, and releases the GIL. So the predecessor must outlive the calls that
+other threads began before the swap. The caller of `become` sees to that, by keeping `content`.
 """
 
 from __future__ import annotations

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import copy
 import operator
+import traceback
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from typing import Any, Self, SupportsIndex
+from typing import Any, Self, SupportsIndex, cast
 
 import torch
 from torch import Tensor
@@ -35,6 +36,7 @@ from gradquorum.torch.weights.deferred import DeferredUpdates, is_weight_of
 from gradquorum.torch.weights.reads import LOOKUP_COST, OPERATION_COST
 from gradquorum.torch.weights.row_lookups import LOOKUPS, written_ids
 from gradquorum.torch.weights.state_dicts import track, tracked
+from gradquorum.torch.weights.swapping import become
 
 _NEED_NO_FLUSH = NEED_NO_VALUES | {"stride", "storage_offset", "is_pinned", "is_neg", "is_conj", "new_empty_strided"}
 """The functions that use only a tensor's metadata."""
@@ -45,16 +47,18 @@ _MAY_DO_NOTHING = frozenset({"to", "cpu", "cuda", "float", "double", "type", "ty
 class Attributes(dict[str, object]):
     """The `__dict__` of a `Watched` tensor.
 
-    The dict's items are the user's attributes, which libraries copy to other tensors. Our own two attributes must not
+    The dict's items are the user's attributes, which libraries copy to other tensors. Our own attributes must not
     be copied, so they are stored in `__slots__` of the dict object instead.
 
     Attributes:
         deferred: the table's deferred updates.
         policy: for a weight, the `DeferralPolicy` that decides whether each step defers updates.
+        _pin: each running call holds this list. `stop_watching` adds the predecessor, which so lives until they end.
     """
 
-    __slots__ = "deferred", "policy"
+    __slots__ = "_pin", "deferred", "policy"
 
+    _pin: list[Tensor]
     policy: object
     deferred: DeferredUpdates
 
@@ -85,12 +89,14 @@ class Watched(Tensor):
     """
 
     deferred: DeferredUpdates = own_attribute("deferred")
+    _pin: list[Tensor] = own_attribute("_pin")
 
     @classmethod
     def _watching(cls, memory: Tensor, requires_grad: bool, deferred: DeferredUpdates) -> Self:
         self = _compat.make_subclass(cls, memory, requires_grad)
         self.__dict__ = Attributes()
         self.deferred = deferred
+        self._pin = []
         return self
 
     def memory(self) -> Tensor:
@@ -226,6 +232,16 @@ def as_plain(tensor: Tensor, what: str) -> Tensor:
     return plain
 
 
+def stop_watching(tensor: Tensor, plain: Tensor, grad: Tensor | None) -> bool:
+    """Swap a `Watched` tensor with its plain equivalent, and return whether that was possible."""
+    if not become(tensor, plain, grad):
+        return False
+    predecessor = cast(Watched, plain)
+    pin, predecessor._pin = predecessor._pin, []  # noqa: SLF001
+    pin.append(predecessor)
+    return True
+
+
 def flush_for_full_access(tensor: Tensor, what: str) -> None:
     """Bring all rows of a tensor up to date for the operation `what`."""
     if (deferred := _deferred_of(tensor)) is not None:
@@ -239,6 +255,9 @@ def _deferred_of(tensor: Tensor) -> DeferredUpdates | None:
 
 def _has_become_plain(error: AttributeError, arguments: Sequence[object]) -> bool:
     """Return whether an argument lacked one of our attributes, because another thread had just made it plain."""
+    *_, (frame, _) = traceback.walk_tb(error.__traceback__)
+    if frame.f_globals.get("__package__") != __package__:  # The error is the program's own, as from a hook.
+        return False
     is_ours = error.name in Attributes.__slots__ or error.name in vars(Watched)
     return is_ours and any(one is error.obj for one in find(Tensor, arguments))
 
@@ -256,6 +275,8 @@ def _intercept(
         name = name_of(function)
         if name in _NEED_NO_FLUSH:
             return function(*args, **kwargs)
+        watched = find(Watched, (*args, *kwargs.values()))
+        _pins = [one._pin for one in watched]  # noqa: SLF001
         if name == "__setitem__" and (ids := written_ids(*args)) is not None:
             args[0].deferred.use_rows(args[0], ids)
             with _compat.undispatched():
@@ -269,7 +290,7 @@ def _intercept(
             is_for_saving = _compat.is_in_compiler() or any(one is args[0] for one, _ in tracked())
             return give_out(flushed_memory(args[0], name), name, is_for_saving=is_for_saving)
         if name not in _MAY_DO_NOTHING:
-            _prepare_full_access(name, (*args, *kwargs.values()))
+            _prepare_full_access(name, watched)
             # Autocast would miss the parts of an operation such as `einsum`. In this mode, PyTorch takes it apart
             # only after `__torch_dispatch__`.
             if torch.is_inference_mode_enabled() and written_by(name, args, kwargs) is None:
@@ -301,9 +322,8 @@ def _look_up(function: Callable[..., Tensor], args: Sequence[Any], kwargs: dict[
     return rows
 
 
-def _prepare_full_access(name: str, arguments: Sequence[object]) -> None:
-    """Flush each `Watched` tensor among the arguments of the function `name`."""
-    watched = find(Watched, arguments)
+def _prepare_full_access(name: str, watched: Sequence[Watched]) -> None:
+    """Flush the `Watched` arguments of the function `name`."""
     for one in watched:
         flush_for_full_access(one, name)
     if watched and isinstance(watched[0], Watched):
