@@ -258,7 +258,9 @@ def test_signal_handler_at_any_line_of_a_step_gets_up_to_date_tensors(num_steps)
         def trace(frame, event, argument):
             if event == "line" and next(lines) == interrupted_line:
                 kept.extend([table.state_dict()["weight"], optimizer.state_dict()["state"][0]["exp_avg"].numpy()])
-            is_traced = frame.f_code.co_filename.endswith(("steps/adam.py", "sparsified.py", "deferred.py"))
+            is_traced = frame.f_code.co_filename.endswith(
+                ("steps/adam.py", "sparsified.py", "moments.py", "deferred.py")
+            )
             return trace if is_traced else None
 
         sys.settrace(trace)

@@ -239,7 +239,9 @@ def test_step_is_atomic_under_ctrl_c_at_any_line(num_steps):
             if event == "line" and next(lines) == interrupted_line:
                 raise KeyboardInterrupt
             return (
-                trace if frame.f_code.co_filename.endswith(("steps/adam.py", "sparsified.py", "deferred.py")) else None
+                trace
+                if frame.f_code.co_filename.endswith(("steps/adam.py", "sparsified.py", "moments.py", "deferred.py"))
+                else None
             )
 
         try:

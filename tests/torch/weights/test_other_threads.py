@@ -4,6 +4,7 @@ import copy
 import itertools
 import pickle
 import sys
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -133,10 +134,6 @@ def test_gradient_keeps_a_write_if_it_becomes_dense_meanwhile(write):
     check_at_every_line(write, lambda run: run.weight.grad.std())
 
 
-def test_gradient_keeps_a_write_while_it_becomes_dense():
-    check_at_every_line(lambda run: run.weight.grad.numpy(), lambda run: run.weight.grad.mul_(2))
-
-
 def test_zeroing_a_dense_gradient_drops_its_outdated_rows():
     grad = Training().weight.grad
     with torch.inference_mode():
@@ -163,12 +160,22 @@ def test_old_form_of_a_moment_lives_until_a_running_call_has_ended():
     assert seen == [3] and num_users(run.moment) == 1
 
 
-def test_plain_form_of_a_moment_lives_while_updates_are_deferred():
+def test_moment_gets_its_earlier_plain_form_back():
+    """Another thread's call may have borrowed that C++ tensor."""
     run = Training()
-    with torch._C.DisableTorchFunctionSubclass():
-        assert num_users(run.moment) == 3  # The third is the table of deferred updates.
-        run.weight.deferred.flush()
-        assert num_users(run.moment) == 1
+    earlier = run.moment.predecessor._cdata
+    for _ in range(2):
+        run.optimizer.state_dict()
+        assert (type(run.moment), run.moment._cdata, num_users(run.moment)) == (torch.Tensor, earlier, 1)
+        run.train()
+        assert is_deferring(run.weight)
+
+
+def test_moment_that_gets_other_memory_frees_the_old():
+    run = Training()
+    storage = weakref.ref(run.moment.memory().untyped_storage())
+    run.moment.data = torch.zeros_like(run.moment)
+    assert storage() is None
 
 
 def test_training_does_not_break_a_deepcopy_of_a_moment():

@@ -18,14 +18,9 @@ from gradquorum.torch.patches import SWAP_TENSORS, Function, Patches
 from gradquorum.torch.report import IS_HELD, TableLog
 from gradquorum.torch.weights.bypasses import patch_bypasses
 from gradquorum.torch.weights.gradients import TableGradient
+from gradquorum.torch.weights.moments import state_to_save
 from gradquorum.torch.weights.self_check import passes_check
-from gradquorum.torch.weights.sparsified import (
-    SparsifiedWeight,
-    make_plain,
-    make_sparsified,
-    state_to_save,
-    unpatch_if_unused,
-)
+from gradquorum.torch.weights.sparsified import SparsifiedWeight, make_plain, make_sparsified, unpatch_if_unused
 from gradquorum.torch.weights.state_dicts import swap_untracked
 from gradquorum.torch.weights.swapping import is_accumulator_kept, run_with_predecessors
 from gradquorum.torch.weights.watched import Attributes

@@ -19,7 +19,7 @@ from gradquorum.torch.steps.stepper import AbstractStepper, Group, with_groups
 from gradquorum.torch.tensors import DTYPES
 from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight, is_keyed
 from gradquorum.torch.weights.module_table import check_optimizer_state
-from gradquorum.torch.weights.sparsified import state_to_save
+from gradquorum.torch.weights.moments import state_to_save
 
 if TYPE_CHECKING:  # A type checker infers `list[FusedOptimizer]` for a list of our optimizers.
     _Base = Optimizer

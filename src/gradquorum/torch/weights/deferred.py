@@ -38,7 +38,6 @@ class DeferredUpdates:
             model is being evaluated.
         full_access: describes the first operation since the last step that used the whole table, or is None.
         reads: counts the reads since the last step.
-        predecessors: the C++ tensors that the moments had before deferring began. Another thread's call may use them.
         lockstep: keeps the table identical on all `DistributedDataParallel` ranks if only this rank flushes. It is None
             unless the other ranks may defer updates in the next step.
     """
@@ -55,7 +54,6 @@ class DeferredUpdates:
         # original run updated all rows in the step after the save, and the resumed run must round the same way.
         self.full_access: str | None = FIRST_STEP
         self.reads = ReadCounter()
-        self.predecessors: Sequence[Tensor] = ()
         self.lockstep: Lockstep | None = None
         _instances.add(self)
 
@@ -154,7 +152,6 @@ class DeferredUpdates:
                 table.flush()
             self.current = None
             self.table = None
-            self.predecessors = ()
 
     def prepare_full_access(self, tensor: Tensor, what: str) -> None:
         """Bring all rows up to date for an operation that may access any row. `what` names it in the exit report."""

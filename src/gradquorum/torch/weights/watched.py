@@ -53,12 +53,14 @@ class Attributes(dict[str, object]):
     Attributes:
         deferred: the table's deferred updates.
         policy: for a weight, the `DeferralPolicy` that decides whether each step defers updates.
+        _predecessor: for one of Adam's moments, its plain form.
         _pin: each running call holds this list. `stop_watching` adds the predecessor, which so lives until they end.
     """
 
-    __slots__ = "_pin", "deferred", "policy"
+    __slots__ = "_pin", "_predecessor", "deferred", "policy"
 
     _pin: list[Tensor]
+    _predecessor: Tensor | None
     policy: object
     deferred: DeferredUpdates
 
@@ -195,9 +197,13 @@ class Watched(Tensor):
 class Alias(Watched, metaclass=TransparentTensorMeta):
     """A weight's ``.data``, its tensor in a kept `state_dict`, or one of Adam's moments. It has no autograd history."""
 
+    predecessor: Tensor | None = own_attribute("_predecessor")
+
     def __new__(cls, memory: Tensor, deferred: DeferredUpdates | None = None) -> Self:
         """Watch a plain tensor's memory."""
-        return cls._watching(memory, False, deferred or DeferredUpdates())
+        self = cls._watching(memory, False, deferred or DeferredUpdates())
+        self.predecessor = None
+        return self
 
     def read_rows(self, ids: Tensor) -> Tensor:
         """Return up-to-date copies of the given rows. If this tensor is one of Adam's moments, flush first."""
@@ -285,6 +291,8 @@ def _intercept(
             return _alias(function, args[0])
         if name == "data=" and args[0] is args[1]:  # A no-op `Module.to` runs `weight.data = weight`.
             return None
+        if name == "data=" and type(args[0]) is Alias:
+            args[0].predecessor = None  # It would keep the old memory alive.
         if name in ADDRESSES or name in STORAGES:
             # Savers such as safetensors read a `state_dict` through its addresses. The compiler reads no values.
             is_for_saving = _compat.is_in_compiler() or any(one is args[0] for one, _ in tracked())
