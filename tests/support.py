@@ -227,6 +227,11 @@ def _is_in_finalizer(frame):
     return any(outer.f_code.co_name == "__del__" for outer, _ in traceback.walk_stack(frame))
 
 
+def are_signals_held():
+    """Return whether `HeldSignals` defers the handlers, so that none can run at this line."""
+    return "HeldSignals" in getattr(signal.getsignal(signal.SIGINT), "__qualname__", "")
+
+
 def cut_off(call, entry, events=("call",)):
     """Run `call`, and raise KeyboardInterrupt as it enters its `entry`-th function. Return whether that happened.
 

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import gradquorum as gq
+from tests.support import are_signals_held
 
 torch = pytest.importorskip("torch")
 support = pytest.importorskip("tests.torch.automatic.test_enable")
@@ -256,7 +257,7 @@ def test_signal_handler_at_any_line_of_a_step_gets_up_to_date_tensors(num_steps)
         train(table, optimizer, num_steps)
 
         def trace(frame, event, argument):
-            if event == "line" and next(lines) == interrupted_line:
+            if event == "line" and not are_signals_held() and next(lines) == interrupted_line:
                 kept.extend([table.state_dict()["weight"], optimizer.state_dict()["state"][0]["exp_avg"].numpy()])
             is_traced = frame.f_code.co_filename.endswith(
                 ("steps/adam.py", "sparsified.py", "moments.py", "deferred.py")

@@ -17,6 +17,7 @@ import pytest
 
 import gradquorum as gq
 from tests.interpreters import run_python
+from tests.support import are_signals_held
 
 torch = pytest.importorskip("torch")
 torchscript = pytest.importorskip("tests.torch.torchscript")
@@ -236,7 +237,7 @@ def test_step_is_atomic_under_ctrl_c_at_any_line(num_steps):
         train(table, optimizer, num_steps)
 
         def trace(frame, event, argument):
-            if event == "line" and next(lines) == interrupted_line:
+            if event == "line" and not are_signals_held() and next(lines) == interrupted_line:
                 raise KeyboardInterrupt
             return (
                 trace

@@ -171,6 +171,26 @@ def test_moment_gets_its_earlier_plain_form_back():
         assert is_deferring(run.weight)
 
 
+def test_steps_stop_swapping_the_moments_once_another_thread_reads_them():
+    def program(read):
+        run, forms = Training(), set()
+        for _ in range(3):
+            read(run.moment.sum)
+            run.train()
+            assert is_deferring(run.weight)
+            forms.add(run.moment._cdata)
+            read(run.moment.sum)
+            run.optimizer.step()
+            forms.add(run.moment._cdata)
+        return [run.weight, run.moment], len(forms)
+
+    expected, _ = program(lambda call: call())
+    with ThreadPoolExecutor(1) as thread:
+        got, num_forms = program(lambda call: thread.submit(call).result())
+    torch.testing.assert_close(got, expected)
+    assert num_forms == 1
+
+
 def test_moment_that_gets_other_memory_frees_the_old():
     run = Training()
     storage = weakref.ref(run.moment.memory().untyped_storage())

@@ -11,6 +11,7 @@ from typing import cast
 
 from torch import Tensor
 
+from gradquorum.core.system.signals import HeldSignals
 from gradquorum.torch import _compat
 from gradquorum.torch.weights.addresses import is_handed_out
 from gradquorum.torch.weights.base import memory_of
@@ -29,36 +30,67 @@ def watch_moments(moments: Sequence[Tensor], deferred: DeferredUpdates, *, will_
 
     `will_move` means that the moments are about to get other memory, which their predecessors must not keep alive.
     """
+    with HeldSignals() as signals:
+        signals.hold()  # A handler that saves the optimizer would make the moments plain again.
+        return _watch_each(moments, deferred, will_move)
+
+
+def _watch_each(moments: Sequence[Tensor], deferred: DeferredUpdates, will_move: bool) -> str | None:
     for name, moment in zip(MOMENTS, moments, strict=True):
-        content = Alias(moment.data, deferred)
-        if _is_held(moment) or is_any_thread_copying(moment):
-            return _HELD.format(name)
-        if not become(moment, content, None):
-            return f"a profiler holds its {name}"
-        if type(content) is Tensor and not will_move:
+        if type(moment) is not Alias:
+            if _is_held(moment, None) or is_any_thread_copying(moment):
+                return _HELD.format(name)
+            content = Alias(moment.data, deferred)
+            if not become(moment, content, None):
+                return f"a profiler holds its {name}"
             cast(Alias, moment).predecessor = content
-        if _is_held(content):  # Another thread may have taken hold of it just before the swap.
+        alias = cast(Alias, moment)
+        # Another thread may have taken hold of the memory just before the swap.
+        if alias.deferred is not deferred or _is_held(alias, alias.predecessor):
             return _HELD.format(name)
+        if will_move:
+            alias.predecessor = None
     return None
 
 
-def _is_held(plain: Tensor) -> bool:
-    """Return whether anything can reach a moment's memory, besides its plain form and its `Alias`."""
-    if _compat.num_users(plain) > 2 or _compat.num_holders(plain) > 1:
+def _is_held(moment: Tensor, predecessor: Tensor | None) -> bool:
+    """Return whether anything but a moment and its predecessor can reach its memory."""
+    forms = [moment] if predecessor is None else [moment, predecessor]
+    if _compat.num_users(moment) > len(forms) or max(map(_compat.num_holders, forms)) > 1:
         return True
-    memory = memory_of(plain)
+    memory = memory_of(moment)
     return _compat.is_shared(memory) or is_handed_out(memory)
 
 
-def unwatch_moment(moment: Alias) -> bool:
+def moments_for_step(state: dict[str, Tensor]) -> list[Tensor]:
+    """Bring the moments in an optimizer's state up to date, and return plain tensors with their memory."""
+    # PyTorch's swap is not safe while another thread's call uses the tensor. So if other threads read the table, the
+    # moments stay watched, and do not change their class twice for each such read.
+    deferred = getattr(state.get("exp_avg"), "deferred", None)
+    if isinstance(deferred, DeferredUpdates) and deferred.is_private and not deferred.reads.has_one_reader:
+        deferred.flush()
+        return [memory_of(one) if type(one) is Alias else one for one in _moments_in(state)]
+    flush_moments(state)
+    return _moments_in(state)
+
+
+def _moments_in(state: dict[str, Tensor]) -> list[Tensor]:
+    return [state[name] for name in MOMENTS if name in state]
+
+
+def unwatch_moment(moment: Tensor) -> bool:
     """Make a moment plain, and return whether that was possible. All rows must be up to date."""
-    plain, earlier = memory_of(moment), moment.predecessor
-    moment.predecessor = None
-    # Nothing shows whether another thread's call still borrows the earlier C++ tensor. So reuse it, and never free it.
-    with _compat.undispatched():
-        if earlier is not None and earlier.is_set_to(plain):
-            plain = earlier
-    return stop_watching(moment, plain, None)
+    with HeldSignals() as signals:
+        signals.hold()
+        if type(moment) is not Alias:
+            return True
+        plain, earlier = memory_of(moment), moment.predecessor
+        moment.predecessor = None
+        # Another thread's call may still borrow the earlier C++ tensor. Reusing it keeps it alive.
+        with _compat.undispatched():
+            if type(earlier) is Tensor and earlier.is_set_to(plain):
+                plain = earlier
+        return stop_watching(moment, plain, None)
 
 
 def flush_moments(state: dict[str, Tensor]) -> None:
@@ -69,7 +101,7 @@ def flush_moments(state: dict[str, Tensor]) -> None:
             continue
         with deferred.lock:
             deferred.flush()
-            if type(moment) is Alias and not unwatch_moment(moment):
+            if not unwatch_moment(moment):
                 state[name] = memory_of(moment)
 
 
