@@ -247,11 +247,12 @@ def look_up(event, arguments):
 sparsify(torch.nn.Embedding(50, 2), min_numel=1)  # The first call checks PyTorch, with swaps of its own.
 sys.addaudithook(look_up)
 unsparsify(sparsify(table, min_numel=1))
-assert seen == [True] * 4, seen
+print(*seen)
 """
 
 
 @pytest.mark.slow
-def test_table_is_whole_wherever_an_audit_hook_lets_another_thread_run():
-    """`torch.compile` installs such a hook, through `filelock`. This needs a process, as no hook can be removed."""
-    run_python("-c", AUDITED, preload=TORCH)
+def test_lookup_is_right_in_the_audit_hooks_of_a_swap():
+    """Python may switch threads in an audit hook, and `torch.compile` installs one. No hook can be removed."""
+    lookups = run_python("-c", AUDITED, preload=TORCH).stdout.split()
+    assert lookups == ["True"] * 4  # There are two swaps, and each changes two classes.

@@ -1,4 +1,4 @@
-"""Adam's moments, which are `Alias` tensors while their table's updates are deferred, and otherwise plain ones.
+"""Turns Adam's moments into `Alias` tensors before their table's updates are deferred, and back into plain ones.
 
 A moment changes its class in place, so that reads through existing references are intercepted too. For example, a
 loaded checkpoint may refer to the same tensor.
@@ -32,24 +32,20 @@ def watch_moments(moments: Sequence[Tensor], deferred: DeferredUpdates, *, will_
     """
     with HeldSignals() as signals:
         signals.hold()  # A handler that saves the optimizer would make the moments plain again.
-        return _watch_each(moments, deferred, will_move)
-
-
-def _watch_each(moments: Sequence[Tensor], deferred: DeferredUpdates, will_move: bool) -> str | None:
-    for name, moment in zip(MOMENTS, moments, strict=True):
-        if type(moment) is not Alias:
-            if _is_held(moment, None) or is_any_thread_copying(moment):
+        for name, moment in zip(MOMENTS, moments, strict=True):
+            if type(moment) is not Alias:
+                if _is_held(moment, None) or is_any_thread_copying(moment):
+                    return _HELD.format(name)
+                content = Alias(moment.data, deferred)
+                if not become(moment, content, None):
+                    return f"a profiler holds its {name}"
+                cast(Alias, moment).predecessor = content
+            alias = cast(Alias, moment)
+            # Another thread may have taken hold of the memory just before the swap.
+            if alias.deferred is not deferred or _is_held(alias, alias.predecessor):
                 return _HELD.format(name)
-            content = Alias(moment.data, deferred)
-            if not become(moment, content, None):
-                return f"a profiler holds its {name}"
-            cast(Alias, moment).predecessor = content
-        alias = cast(Alias, moment)
-        # Another thread may have taken hold of the memory just before the swap.
-        if alias.deferred is not deferred or _is_held(alias, alias.predecessor):
-            return _HELD.format(name)
-        if will_move:
-            alias.predecessor = None
+            if will_move:
+                alias.predecessor = None
     return None
 
 

@@ -53,8 +53,8 @@ class Attributes(dict[str, object]):
     Attributes:
         deferred: the table's deferred updates.
         policy: for a weight, the `DeferralPolicy` that decides whether each step defers updates.
-        _predecessor: for one of Adam's moments, its plain form.
-        _pin: each running call holds this list. `stop_watching` adds the predecessor, which so lives until they end.
+        _predecessor: for one of Adam's moments, the plain tensor that it was before it became an `Alias`.
+        _pin: a list that each running call on the tensor holds. Whatever is added to it outlives those calls.
     """
 
     __slots__ = "_pin", "_predecessor", "deferred", "policy"
@@ -242,6 +242,7 @@ def stop_watching(tensor: Tensor, plain: Tensor, grad: Tensor | None) -> bool:
     """Swap a `Watched` tensor with its plain equivalent, and return whether that was possible."""
     if not become(tensor, plain, grad):
         return False
+    # `plain` now has the old C++ tensor. Only running calls keep the pin, so the last of them to end frees that tensor.
     predecessor = cast(Watched, plain)
     pin, predecessor._pin = predecessor._pin, []  # noqa: SLF001
     pin.append(predecessor)
@@ -262,7 +263,7 @@ def _deferred_of(tensor: Tensor) -> DeferredUpdates | None:
 def _has_become_plain(error: AttributeError, arguments: Sequence[object]) -> bool:
     """Return whether an argument lacked one of our attributes, because another thread had just made it plain."""
     *_, (frame, _) = traceback.walk_tb(error.__traceback__)
-    if frame.f_globals.get("__package__") != __package__:  # The error is the program's own, as from a hook.
+    if not frame.f_globals.get("__name__", "").startswith("gradquorum."):  # The program raised it, as in a hook.
         return False
     is_ours = error.name in Attributes.__slots__ or error.name in vars(Watched)
     return is_ours and any(one is error.obj for one in find(Tensor, arguments))
@@ -282,6 +283,7 @@ def _intercept(
         if name in _NEED_NO_FLUSH:
             return function(*args, **kwargs)
         watched = find(Watched, (*args, *kwargs.values()))
+        # Until this call ends, its pins keep the C++ tensors alive, even if another thread swaps them out.
         _pins = [one._pin for one in watched]  # noqa: SLF001
         if name == "__setitem__" and (ids := written_ids(*args)) is not None:
             args[0].deferred.use_rows(args[0], ids)
