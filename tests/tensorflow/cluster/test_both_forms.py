@@ -105,8 +105,15 @@ def test_late_replica_contributes_to_every_round_by_default(v1, gqtf, program, q
     sync = gqtf.SyncReplicasOptimizer(program.sgd, 2, sparse_reduction_type="SUM")
     train = sync.minimize(v1.gather(program.table, [row]), program.step)
 
+    # As in TensorFlow, any replica may take a token. So one that is slow to take its own could be overtaken.
+    have_tokens = threading.Barrier(2, timeout=TIMEOUT)
+
     def work(index):
-        return [session.run(train, {row: index}) for _ in range(20)]
+        steps = []
+        for _ in range(20):
+            steps.append(session.run(train, {row: index}))
+            have_tokens.wait()
+        return steps
 
     with ThreadPoolExecutor(1) as threads, program.session(sync, num_tokens=-1) as session:
         punctual = threads.submit(work, 0)
