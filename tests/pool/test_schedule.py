@@ -1,6 +1,7 @@
 """The pool's scheduling decisions, tested with a fake clock."""
 
 import math
+import random
 
 import pytest
 from hypothesis import given
@@ -202,3 +203,101 @@ def test_replacement_worker_rejoins_despite_a_slow_first_batch(first_seconds, la
         for worker, slot in schedule.hand_out(now):
             done_at[worker] = now if slot is None else now + warm_up.pop(worker, 0.25)
     assert schedule.stats()[1].restarts == restarts
+
+
+class SimulatedPool:
+    """Runs the steps of a warmed-up schedule on a simulated clock."""
+
+    def __init__(self, num_workers, num_slots, max_slots=1, warm_up_seconds=1):
+        self.schedule, self.num_slots = warmed_up(num_workers, max_slots, warm_up_seconds), num_slots
+        self.now, self.done_at = warm_up_seconds, {}
+
+    def run(self, num_steps, seconds_of):
+        """Return the time of each step. `seconds_of(worker, slot)` is the time of a batch."""
+        return [self.step(seconds_of) for _ in range(num_steps)]
+
+    def step(self, seconds_of):
+        schedule, began, results = self.schedule, self.now, []
+        schedule.begin(self.num_slots, began)
+        while not schedule.is_complete:
+            for worker, slots in handed_out(schedule, self.now).items():
+                assert worker not in self.done_at
+                self.done_at[worker] = self.now + sum(seconds_of(worker, slot) for slot in slots)
+            self.now = min(schedule.wake_at(), *self.done_at.values())
+            for worker in [worker for worker, moment in self.done_at.items() if moment <= self.now]:
+                del self.done_at[worker]
+                results += schedule.answered(worker, self.now, num_results=len(schedule.slots_of(worker)))
+            assert schedule.hung(self.now) == []
+        assert sorted(results) == list(range(self.num_slots))
+        return self.now - began
+
+    def counts(self, name):
+        return [getattr(one, name) for one in self.schedule.stats().values()]
+
+
+def taking(*seconds):
+    return lambda worker, slot: seconds[worker]
+
+
+@pytest.mark.parametrize(
+    ("seconds", "num_slots", "best"),
+    [
+        ((3, 1, 1, 1), 3, 1),
+        ((1.5, 1, 1, 1), 3, 1),
+        ((10, 1, 1, 1), 3, 1),
+        ((3, 1, 10, 1), 2, 1),
+        ((3, 3, 3, 1), 1, 1),
+        ((3, 1, 3, 1), 3, 2),
+        ((3, 1, 1, 1), 4, 2),
+        ((10, 1, 1, 1), 4, 2),
+        ((10, 1, 1, 1), 8, 3),
+        ((3, *[1] * 15), 15, 1),
+    ],
+)
+def test_steps_take_the_least_possible_time_once_the_slow_workers_are_known(seconds, num_slots, best):
+    pool = SimulatedPool(len(seconds), num_slots)
+    pool.run(40, taking(*seconds))
+    assert pool.run(60, taking(*seconds)) == pytest.approx([best] * 60)
+
+
+@pytest.mark.parametrize("warm_up_seconds", [0.2, 1, 6])
+def test_slow_worker_delays_only_one_step_if_another_worker_is_spare(warm_up_seconds):
+    pool = SimulatedPool(4, 3, warm_up_seconds=warm_up_seconds)
+    times = pool.run(100, taking(3, 1, 1, 1))
+    assert sum(times) < 102.1  # One step may take 3 seconds, and all others take 1.
+    assert sum(pool.counts("repeats")) <= 8
+
+
+def test_batches_sent_together_to_a_slow_worker_are_overtaken():
+    pool, seconds_of = SimulatedPool(4, 10, max_slots=8, warm_up_seconds=0.1), taking(1, 0.1, 0.1, 0.1)
+    pool.run(40, seconds_of)
+    assert max(pool.run(60, seconds_of)) == pytest.approx(0.4)
+
+
+@pytest.mark.parametrize(("num_slots", "num_slow_steps"), [(1, 50), (3, 1), (3, 50), (4, 1), (4, 50), (8, 50)])
+def test_worker_that_was_slow_gets_its_share_again(num_slots, num_slow_steps):
+    pool = SimulatedPool(4, num_slots)
+    pool.run(num_slow_steps, taking(10, 1, 1, 1))
+    pool.run(30, taking(1, 1, 1, 1))
+    batches, repeats = pool.counts("batches"), pool.counts("repeats")
+    assert pool.run(40, taking(1, 1, 1, 1)) == [math.ceil(num_slots / 4)] * 40
+    assert pool.counts("batches") == [count + 10 * num_slots for count in batches]
+    assert pool.counts("repeats") == repeats
+
+
+def test_resting_worker_takes_over_from_one_that_becomes_slow():
+    pool = SimulatedPool(4, 3)
+    pool.run(50, taking(10, 1, 1, 1))
+    pool.run(30, taking(1, 1.5, 1, 1))
+    assert pool.run(40, taking(1, 1.5, 1, 1)) == [1] * 40
+
+
+@pytest.mark.parametrize("num_slots", [3, 4, 8])
+def test_long_batches_are_not_mistaken_for_slow_workers(num_slots):
+    pool, generator = SimulatedPool(4, num_slots), random.Random(0)
+    for _ in range(300):
+        lengths = [generator.uniform(0.7, 1.3) for _ in range(num_slots)]
+        seconds = pool.step(lambda worker, slot, lengths=lengths: lengths[slot])
+        # Any schedule that leaves no worker idle while a batch is queued meets the second bound.
+        assert seconds <= (max(lengths) if num_slots <= 4 else sum(lengths) / 4 + 0.75 * max(lengths)) + 1e-9
+    assert sum(pool.counts("repeats")) <= 0.02 * 300 * num_slots

@@ -2,6 +2,10 @@
 
 A slot is *open* until it has a result. To *repeat* a slow batch is to send it to an additional worker.
 
+A batch goes to the worker that would finish it first. If there are more idle workers than batches, the slowest workers
+*rest*. If a slow worker does get a batch, an idle worker that would finish sooner *overtakes* it: it repeats the batch
+without waiting until the batch is late. No batch is held back for a busy worker, so a wrong estimate stalls no step.
+
 This module reads no clock and does no I/O. The caller, `Dispatcher` in dispatcher.py, carries out the decisions.
 """
 
@@ -25,6 +29,12 @@ _HUNG_SECONDS = 10.0
 """Once its batch is no longer needed, a worker gets at least this long to answer before it counts as hung."""
 _PREPARE_SECONDS = 600.0
 """The time that a worker may take to load a job, before it counts as hung."""
+_SLOW_FACTOR = 1.25
+"""One duration must be this many times another, plus `_SLACK`, to count as longer."""
+_NUM_RECENT = 6
+"""A worker's speed is estimated from this many requests. With fewer, long batches would look like a slow worker."""
+_REST_STEPS = 16
+"""A slow worker gets a batch again after resting for this many steps, to show whether it has recovered."""
 
 
 class PoolWorkerStats(NamedTuple):
@@ -63,6 +73,41 @@ class _Work(NamedTuple):
     """The serial number of the step, or of the job if the worker is loading the job."""
 
 
+def _is_longer(seconds: float, other: float) -> bool:
+    return seconds > _SLOW_FACTOR * other + _SLACK
+
+
+class _Speed:
+    """The recent speed of one worker. All durations are per batch."""
+
+    def __init__(self) -> None:
+        self._recent = deque[float](maxlen=_NUM_RECENT)
+        self.step = 0
+        """The step of the worker's last answered request."""
+        self.last = 0.0
+        """The duration in that request."""
+        self.least = 0.0
+        """The shortest recent duration, or 0 if there are too few to tell."""
+        self.usual = math.inf
+        """A cautious estimate of the next duration."""
+        self.slowness = 1.0
+        """`last` divided by the pool's shortest duration at that time, or 1 if it was not clearly longer."""
+
+    def record(self, seconds: float, shortest: float, step: int) -> None:
+        """Record the duration in a request of `step`. `shortest` is the shortest recent duration of any worker."""
+        self._recent.append(seconds)
+        self.step = step
+        self.last = seconds
+        if len(self._recent) == _NUM_RECENT:
+            self.least = min(self._recent)
+        self.usual = max(seconds, statistics.median(self._recent))
+        self.slowness = seconds / max(shortest, _SLACK) if _is_longer(seconds, shortest) else 1.0
+
+    def rank(self, step: int) -> float:
+        """Return the worker's sort key. The idle worker with the lowest gets the next batch."""
+        return self.slowness if step <= self.step + _REST_STEPS else 1.0
+
+
 class Schedule:
     """Assigns the slots of one step at a time to workers, until each slot has a result.
 
@@ -87,6 +132,7 @@ class Schedule:
         """The job for which each worker was last prepared."""
         self._times = deque[float](maxlen=31)
         self._own_times = [deque[float](maxlen=31) for _ in range(num_workers)]
+        self._speeds = [_Speed() for _ in range(num_workers)]
         self._batches, self._repeats, self._restarts = Counter[int](), Counter[int](), Counter[int]()
         self._early_deaths = Counter[int]()
         """How often each worker has died while being prepared, since the last result from any worker."""
@@ -166,24 +212,57 @@ class Schedule:
         """Assign work, and return (worker, first slot) pairs. The slot is None if the worker must be prepared."""
         given: list[tuple[int, int | None]] = []
         share = self._slots_per_request()
+        if len(self._idle) > len(self._queue) and (self._queue or self._next_repeat() <= now):
+            # The sort is stable, so equal workers take turns.
+            self._idle = deque(sorted(self._idle, key=lambda worker: self._speeds[worker].rank(self._step)))
         while self._idle and (first := self._next_slot(now)) is not None:
-            worker = self._idle.popleft()
-            slots = self._fill_request(first, worker, share)
-            self._working[worker] = _Work(slots, now, self._step)
-            for slot in slots:
-                self._open[slot].add(worker)
-                self._repeats[worker] += self._tries[slot] > 0
-                # Back off exponentially, so that a batch that is merely slow does not occupy all workers.
-                moment = now + self._repeat_after * 2 ** self._tries[slot]
-                self._tries[slot] += 1
-                heapq.heappush(self._repeat_at, (moment, slot, self._tries[slot]))
+            worker = self._idle[0]
+            self._assign(worker, self._fill_request(first, worker, share), now)
             given.append((worker, first))
+        while (overtaking := self._next_overtaking(now)) is not None:
+            worker, slot = overtaking
+            self._assign(worker, (slot,), now)
+            given.append(overtaking)
         while self._unprepared:
             worker = self._unprepared.popleft()
             self._working[worker], self._hung_at[worker] = _Work((), now, self._job), now + _PREPARE_SECONDS
             self._jobs[worker] = self._job
             given.append((worker, None))
         return given
+
+    def _assign(self, worker: int, slots: tuple[int, ...], now: float) -> None:
+        self._idle.remove(worker)
+        self._working[worker] = _Work(slots, now, self._step)
+        for slot in slots:
+            self._open[slot].add(worker)
+            self._repeats[worker] += self._tries[slot] > 0
+            # Back off exponentially, so that a batch that is merely slow does not occupy all workers.
+            moment = now + self._repeat_after * 2 ** self._tries[slot]
+            self._tries[slot] += 1
+            heapq.heappush(self._repeat_at, (moment, slot, self._tries[slot]))
+
+    def _next_overtaking(self, now: float) -> tuple[int, int] | None:
+        """Return the fastest idle worker, and a slot that it would finish before the slow workers that have it."""
+        if not self._idle:
+            return None
+        worker = min(self._idle, key=lambda worker: self._speeds[worker].usual)
+        speed = self._speeds[worker]
+        # A needless repeat may keep the worker from the next step. That matters little if this step did not need the
+        # worker, so then one slow request is evidence enough.
+        is_spare = speed.step != self._step
+
+        def seconds_left(other: int) -> float:
+            work, its = self._working[other], self._speeds[other]
+            return work.began + len(work.slots) * (its.last if is_spare else its.least) - now
+
+        slow = [other for other in self._working if self._speeds[other].slowness > 1]
+        for other in sorted(slow, key=seconds_left, reverse=True):
+            slots = self.awaited_slots(other)
+            for slot in slots:
+                # A request is answered as a whole, so the step gains only if all of its batches can be overtaken.
+                if _is_longer(min(map(seconds_left, self._open[slot])), len(slots) * speed.usual):
+                    return worker, slot
+        return None
 
     def slots_of(self, worker: int) -> tuple[int, ...]:
         """Return all slots assigned to a busy worker, in the order in which it runs them."""
@@ -253,8 +332,10 @@ class Schedule:
         self._early_deaths.clear()
         self._hangs[worker] = 0
         self._longest = max(self._longest, now - work.began)
+        seconds = (now - work.began) / num_results
         for times in self._times, self._own_times[worker]:
-            times.extend([(now - work.began) / num_results] * num_results)
+            times.extend([seconds] * num_results)
+        self._speeds[worker].record(seconds, min(self._times), work.serial)
         done = [slot for slot in awaited if slot in work.slots[:num_results]]
         for slot in done:
             others = self._open.pop(slot) - {worker}
