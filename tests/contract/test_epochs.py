@@ -3,7 +3,6 @@
 import copy
 import time
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -238,7 +237,7 @@ def test_finished_worker_that_is_restarted_too_does_not_count_for_the_next_epoch
     if is_late:
         work(started, 0, 1)
     assert awaited_in(sync) == (0, 1, 2)
-    work(sync, 0, 1)  # Its data may also have run out.
+    sync.worker(0).leave()  # Its data may also have run out.
     apply_and_leave(sync, 1)
     apply_and_leave(sync, 2)
     assert sync.run(None, timeout=TIMEOUT) == 1
@@ -301,33 +300,53 @@ def test_death_does_not_make_a_repeat_of_a_worker_that_is_about_to_finish_its_se
         assert [sync.run(None, timeout=TIMEOUT) for _ in range(2)] == [0, 0]
 
 
-def test_timeout_explains_why_a_reused_thread_without_batches_is_awaited_after_a_restart(interrupted):
-    sync = interrupted
-    with ThreadPoolExecutor(1) as pool:
-        pool.submit(apply_and_leave, sync, 2).result()
-        assert sync.run(None, timeout=TIMEOUT) == 1
-        pool.submit(work, sync, 0, 1).result()
-        apply_and_leave(sync, 1)
-        apply_and_leave(sync, 2)
-        with pytest.raises(gq.DeadlineExceededError, match=r"twice at one position may count once.*leave.*start 0$"):
-            sync.run(None, timeout=0.05)
-        pool.submit(work, sync, 0, 1).result()
-    assert sync.run(None, timeout=TIMEOUT) == 0
-
-
 @pytest.mark.parametrize("in_thread", [False, True])
-def test_new_worker_without_batches_counts_for_the_epoch_after_a_restart(interrupted, run_thread, in_thread):
+def test_worker_without_batches_is_awaited_after_a_death_until_the_chief_leaves(interrupted, run_thread, in_thread):
     sync = interrupted
     apply_and_leave(sync, 2)
     assert sync.run(None, timeout=TIMEOUT) == 1
     for _ in range(2):
-        if in_thread:
-            run_thread(lambda: work(sync, 0, 1))
-        else:
-            work(copy.copy(sync), 0, 1)
+        run_thread(work, sync, 0, 1).result() if in_thread else work(sync, 0, 1)
         apply_and_leave(sync, 1)
         apply_and_leave(sync, 2)
-        assert sync.run(None, timeout=TIMEOUT) == 1
+        assert sync.run(1, timeout=TIMEOUT) == 1
+        with pytest.raises(gq.DeadlineExceededError, match=r"(?s)again without a batch: 0;.*leave\(\).*start 0$"):
+            sync.run(None, timeout=0.05)
+        sync.worker(0).leave()
+        assert sync.run(None, timeout=TIMEOUT) == 0
+
+
+def test_worker_that_died_after_its_last_batch_finishes_without_one(interrupted):
+    sync = interrupted
+    apply_and_leave(sync, 2)
+    assert sync.run(None, timeout=TIMEOUT) == 1
+    with pytest.raises(KeyboardInterrupt), sync.worker(0) as worker:
+        begin_and_apply(worker)
+        raise KeyboardInterrupt
+    apply_and_leave(sync, 1)
+    sync.worker(2).leave()
+    assert dead_in(sync) == (0,)
+    work(sync, 0, 2)
+    assert sync.run(None, timeout=TIMEOUT) == 0
+
+
+def test_death_that_a_backup_covers_is_logged_while_the_others_train(make, caplog):
+    with gq.SyncReplicas(make_acc(make, 2), 1, num_workers=2, update=ignore) as sync:
+        die(sync, 1)
+        begin_and_apply(sync.worker(0))
+        next(sync.rounds(timeout=TIMEOUT))
+        assert "these workers have died: 1" in caplog.text
+
+
+def test_timeout_names_only_the_worker_that_has_not_joined(make):
+    with gq.SyncReplicas(make_acc(make, 3), 1, num_workers=3, update=ignore) as sync:
+        live = train(sync, 0, 0)
+        train(sync, 2, 1).leave()
+        live.apply(one(0))
+        with pytest.raises(gq.DeadlineExceededError, match="workers that have not joined: 1") as caught:
+            gq.SyncReplicas(sync.group, "all", num_workers=3, update=ignore).run(None, timeout=0.05)
+        assert caught.value.missing == (1,)
+        assert "look for their errors" not in str(caught.value)
 
 
 def test_late_repeats_after_two_deaths_do_not_count_for_the_next_epoch(interrupted):

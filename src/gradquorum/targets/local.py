@@ -21,7 +21,7 @@ from gradquorum.core.inputs.specs import AccumulatorSpec
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.pacing import StepWait
 from gradquorum.core.rounds.quorum import Quorum
-from gradquorum.core.rounds.records import ApplyOptions, Merged, Snapshot, Start
+from gradquorum.core.rounds.records import ApplyOptions, Finish, Merged, Snapshot, Start
 from gradquorum.core.rounds.stalls import expire
 from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.core.rounds.waiters import Handle, QueuedTake
@@ -268,9 +268,9 @@ class LocalClient(AbstractClient):
         self._state.join(self._handle, worker)
         return False  # True would mean that the same worker has also joined from another process.
 
-    def leave(self, worker: int | str, finished_at: int | None) -> None:
+    def leave(self, worker: int | str, finish: Finish | None) -> None:
         if not self._is_foreign:
-            self._state.leave(worker, finished_at=finished_at)
+            self._state.leave(worker, finish=finish)
 
     def state(self) -> dict[str, NDArray[Any]]:
         core = self._checked_core()

@@ -14,7 +14,7 @@ from typing import Any
 from gradquorum.core.errors import ClosedError, UnavailableError
 from gradquorum.core.inputs.plain import PlainGradient
 from gradquorum.core.inputs.validation import CheckedGradient
-from gradquorum.core.rounds.records import ApplyOptions
+from gradquorum.core.rounds.records import ApplyOptions, Finish
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.interface import AbstractClient
@@ -86,9 +86,9 @@ class PendingClient:
     def apply_plain(self, gradient: PlainGradient, options: ApplyOptions) -> ApplyReceipt | None:
         return None if self._client is None else self._client.apply_plain(gradient, options)
 
-    def leave(self, worker: int | str, finished_at: int | None) -> None:
+    def leave(self, worker: int | str, finish: Finish | None) -> None:
         if self._client is not None:
-            self._client.leave(worker, finished_at)
+            self._client.leave(worker, finish)
 
     def close(self, for_all: bool) -> int:
         with self._lock:

@@ -163,7 +163,10 @@ def test_later_of_two_simultaneous_constructors_raises(group, other_chief, monke
     with pytest.raises(gq.InvalidArgumentError, match=r"Parameters\.attach") as _kept:
         gq.Parameters(group, SGD, init=[[5.0]] * 4)
     monkeypatch.undo()
-    assert TableView.at_address(round_of(group).table_addresses[-1], check_tables(MEMBERS), group._spec.options) is None
+    assert (
+        TableView.at_address(round_of(group).hosting.table_addresses[-1], check_tables(MEMBERS), group._spec.options)
+        is None
+    )
 
 
 def test_chief_may_replace_its_own_open_parameters(group):
@@ -202,7 +205,7 @@ def test_failed_constructor_leaves_no_tables_open(group, tmp_path):
         saved.save(tmp_path)
     with pytest.raises(gq.InvalidArgumentError, match="no such member") as _kept:  # This keeps the frames alive.
         gq.Parameters(group, SGD, checkpoint=tmp_path)
-    (address,) = round_of(group).table_addresses
+    (address,) = round_of(group).hosting.table_addresses
     assert TableView.at_address(address, check_tables(MEMBERS), group._spec.options) is None
 
 

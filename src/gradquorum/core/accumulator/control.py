@@ -17,6 +17,7 @@ from msgspec import Meta, Struct
 from gradquorum.core.rounds import monitoring, stalls
 from gradquorum.core.rounds.activity import Recording
 from gradquorum.core.rounds.arrivals import ArrivalReport, arrival_report
+from gradquorum.core.rounds.epochs import Roster
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.records import Start, WaitStats
 from gradquorum.core.rounds.state import MAX_STEP, AccumulatorState
@@ -137,19 +138,17 @@ class Position(Operation[int], frozen=True):
     worker: Worker
 
     def run(self, state: AccumulatorState, handle: Handle) -> int:
-        return state.position(self.worker)
+        return state.positions.read(self.worker)
 
 
 class EndEpoch(Operation[bool], frozen=True):
     """End the epoch if it is over, or raise if workers have died; see `AccumulatorState.end_epoch`."""
 
-    next_epoch: int
-
     mutates = True
     is_idempotent = False
 
     def run(self, state: AccumulatorState, handle: Handle) -> bool:
-        return state.end_epoch(handle, self.next_epoch)
+        return state.end_epoch(handle)
 
 
 class ExpectRestart(Operation[None], frozen=True):
@@ -161,30 +160,14 @@ class ExpectRestart(Operation[None], frozen=True):
         state.expect_restart(handle, self.worker)
 
 
-class NoteEpochTimeout(Operation[None], frozen=True):
-    """Record that an epoch has timed out; see `AccumulatorState.note_epoch_timeout`."""
+class GetRoster(Operation[Roster], frozen=True):
+    """The numbered workers that have finished, have died or have not joined."""
 
-    def run(self, state: AccumulatorState, handle: Handle) -> None:
-        state.note_epoch_timeout(handle)
+    has_timed_out: bool = False
+    """Whether the chief is about to raise an epoch's timeout."""
 
-
-class NoteStart(Operation[None], frozen=True):
-    """Record the number of the chief's epoch in which a worker was started."""
-
-    worker: Worker
-    epoch: int
-
-    def run(self, state: AccumulatorState, handle: Handle) -> None:
-        state.note_start(self.worker, self.epoch)
-
-
-class HasFinished(Operation[bool], frozen=True):
-    """Whether a worker has finished the current epoch."""
-
-    worker: Worker
-
-    def run(self, state: AccumulatorState, handle: Handle) -> bool:
-        return state.has_finished(self.worker)
+    def run(self, state: AccumulatorState, handle: Handle) -> Roster:
+        return state.roster(has_timed_out=self.has_timed_out)
 
 
 class Publish(Operation[int], frozen=True):
@@ -235,7 +218,8 @@ class AddTableAddress(Operation[list[str]], frozen=True):
     address: str
 
     def run(self, state: AccumulatorState, handle: Handle) -> list[str]:
-        return state.add_table_address(handle, self.address)
+        state.check_open(handle)
+        return state.hosting.add_table_address(self.address)
 
 
 class TableAddresses(Operation[list[str]], frozen=True):
@@ -243,7 +227,7 @@ class TableAddresses(Operation[list[str]], frozen=True):
 
     def run(self, state: AccumulatorState, handle: Handle) -> list[str]:
         state.check_open(handle)
-        return list(state.table_addresses)
+        return list(state.hosting.table_addresses)
 
 
 class RollBack(Operation[None], frozen=True):
@@ -261,7 +245,7 @@ class RollBack(Operation[None], frozen=True):
 
     def run(self, state: AccumulatorState, handle: Handle) -> None:
         if not self.is_dry_run:
-            state.note_num_workers(self.num_workers)
+            state.positions.note_num_workers(self.num_workers)
             state.roll_back(handle, self.step, None if self.positions is None else dict(self.positions))
 
 
@@ -294,8 +278,10 @@ class GetRecording(Operation[Recording], frozen=True):
 class ExplainStall(Operation[tuple[WaitStats, str]], frozen=True):
     """The counts that a take logs during a long wait, and the explanation that follows them."""
 
+    is_epoch: bool = False
+
     def run(self, state: AccumulatorState, handle: Handle) -> tuple[WaitStats, str]:
-        stall = state.stall()
+        stall = state.stall(is_epoch=self.is_epoch)
         return stall.stats, stalls.explain(stall)
 
 

@@ -80,6 +80,15 @@ Span = tuple[int, int]
 """The position of a worker's first gradient in a list, and its position after the last one."""
 
 
+class Finish(NamedTuple):
+    """How a worker's handle has finished."""
+
+    position: int = 0
+    """The position that the handle has last seen, or 0 if it has seen none."""
+    is_idle: bool = False
+    """Whether the handle has seen its position, but has applied nothing."""
+
+
 class Tally(Struct, frozen=True, gc=False):
     """What a gradient, or a sum of gradients, carries beside its rows. `tally.py` adds these up."""
 

@@ -30,7 +30,7 @@ from gradquorum.core.inputs.specs import AccumulatorSpec, Options
 from gradquorum.core.inputs.staleness import serialize_policy
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.quorum import Quorum
-from gradquorum.core.rounds.records import ApplyOptions, Merged, Start
+from gradquorum.core.rounds.records import ApplyOptions, Finish, Merged, Start
 from gradquorum.core.system.threads import Daemon
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.tables.settings import Settings, TableSpec
@@ -221,11 +221,11 @@ class ActorClient(AbstractClient):
         # Wrap the reference in a list, or Ray would wait for its result.
         self._session.ask(self._session.coordinator.watch_worker, self._number, worker, [call])
 
-    def leave(self, worker: int | str, finished_at: int | None) -> None:
-        if _moved_off_io_thread(lambda: self.leave(worker, finished_at)):
+    def leave(self, worker: int | str, finish: Finish | None) -> None:
+        if _moved_off_io_thread(lambda: self.leave(worker, finish)):
             return
         with contextlib.suppress(UnavailableError, ClosedError):  # Either error means that the worker already left.
-            self._session.leave(worker, finished_at)
+            self._session.leave(worker, finish)
 
     def state(self) -> dict[str, NDArray[Any]]:
         self._taker.reclaim()

@@ -14,8 +14,8 @@ from typing import Any
 from gradquorum.core.accumulator.core import AccumulatorCore
 from gradquorum.core.rounds.dedup import NO_MARKS, WINDOW, Marks
 from gradquorum.core.rounds.membership import Worker
+from gradquorum.core.rounds.positions import positions_before
 from gradquorum.core.rounds.records import Contribution, Snapshot
-from gradquorum.core.rounds.tally import positions_before
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.values.receipts import ApplyStatus
 from gradquorum.targets.ray.protocol.messages import RollbackPoint, TakeKey

@@ -10,6 +10,7 @@ import asyncio
 from typing import Any
 
 from gradquorum.core.rounds.membership import Worker
+from gradquorum.core.rounds.records import Finish
 from gradquorum.targets.leases import LeaseTable
 from gradquorum.targets.ray.coordinator.recovery import Recovery
 from gradquorum.targets.ray.coordinator.sessions import Session
@@ -34,11 +35,17 @@ class Leases:
             if self._table.release(worker, session.token):
                 self._recovery.core.state.leave(worker)
 
-    def end(self, worker: Worker, why: str | None = None, *, finished_at: int | None) -> None:
+    def leave(self, session: Session, worker: Worker, finish: Finish | None) -> None:
+        """Make a worker leave, even if other sessions hold leases on it, unless this session's handle was idle."""
+        session.workers.discard(worker)
+        if self._table.release(worker, session.token) or finish is None or not finish.is_idle:
+            self._end(worker, None, finish)
+
+    def _end(self, worker: Worker, why: str | None, finish: Finish | None) -> None:
         """End all leases on a worker, and make it leave. `why` is the reason to show in error messages."""
         self._recovery.forget_worker(worker)
         self._table.revoke(worker)
-        self._recovery.core.state.leave(worker, why, finished_at=finished_at)
+        self._recovery.core.state.leave(worker, why, finish=finish)
 
     def watch(self, worker: Worker, call: Any) -> None:
         """Make a worker leave when a call ends. If the call fails, its error is recorded as the reason."""
@@ -55,4 +62,4 @@ class Leases:
             cause = getattr(error, "cause", None) or error
             why = f"raised {type(cause).__name__}: {cause}"
         await self._recovery.ready()
-        self.end(worker, why, finished_at=0 if why is None else None)
+        self._end(worker, why, Finish() if why is None else None)

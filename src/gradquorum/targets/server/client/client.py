@@ -19,7 +19,7 @@ from gradquorum.core.inputs.plain import PlainGradient
 from gradquorum.core.inputs.specs import AccumulatorSpec, SparseSpec
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.quorum import Quorum
-from gradquorum.core.rounds.records import ApplyOptions, Merged, Start
+from gradquorum.core.rounds.records import ApplyOptions, Finish, Merged, Start
 from gradquorum.core.system.background import background
 from gradquorum.core.system.memfd import map_private
 from gradquorum.core.values.receipts import ApplyReceipt
@@ -310,14 +310,14 @@ class ServerClient(AbstractClient):
     def join(self, worker: int | str) -> bool:
         return bool(self._call_for_int(m.Join(self._handle, to_worker(worker))))
 
-    def leave(self, worker: int | str, finished_at: int | None) -> None:
+    def leave(self, worker: int | str, finish: Finish | None) -> None:
         # If the server runs in this process, our caller may be a finalizer that interrupted the server's code. Waiting
         # for a reply could then deadlock.
         if is_inside(self._session.path):
-            background.jobs.put(functools.partial(self.leave, worker, finished_at))
+            background.jobs.put(functools.partial(self.leave, worker, finish))
             return
         with contextlib.suppress(UnavailableError, ClosedError):  # After these errors, the worker counts as gone.
-            self._call_for_int(m.Leave(self._handle, to_worker(worker), finished_at))
+            self._call_for_int(m.Leave(self._handle, to_worker(worker), finish))
 
     def state(self) -> dict[str, NDArray[Any]]:
         self._check_open()

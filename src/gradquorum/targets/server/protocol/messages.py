@@ -51,7 +51,7 @@ from msgspec import Meta, Struct
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.rounds.activity import Recording
 from gradquorum.core.rounds.quorum import LiveQuorum
-from gradquorum.core.rounds.records import Overview
+from gradquorum.core.rounds.records import Finish, Overview
 
 VERSION = 4
 """The version of the handshake, which never changes. It makes a server that compares no releases reject the client."""
@@ -261,8 +261,8 @@ class Leave(Request, tag=17):
 
     handle: Size
     worker: Text
-    finished_at: Size | None
-    """The position that the worker has last seen, or None if it has died."""
+    finish: Finish | None
+    """None if the worker has died."""
 
 
 class Goodbye(Request, tag=16):

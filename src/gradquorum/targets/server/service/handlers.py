@@ -104,7 +104,7 @@ def _join(server: ServerContext, peer: Peer, message: m.Join) -> m.Result:
 
 def _leave(server: ServerContext, peer: Peer, message: m.Leave) -> m.Result:
     hosted, _ = peer.session.get(message.handle)
-    peer.session.leave(hosted, hosted.read_worker(message.worker), message.finished_at)
+    peer.session.leave(hosted, hosted.read_worker(message.worker), message.finish)
     return m.Result(None)
 
 

@@ -17,6 +17,7 @@ from gradquorum.core.checkpoint.header import check_worker_can_be_saved
 from gradquorum.core.errors import ClosedError, GradQuorumError, NoSuchNameError
 from gradquorum.core.inputs.specs import AccumulatorSpec, SparseSpec
 from gradquorum.core.rounds.membership import Worker
+from gradquorum.core.rounds.records import Finish
 from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.background import background
@@ -225,7 +226,7 @@ class AccumulatorRegistry:
 
     def _hosted(self, shared_name: str, spec: AccumulatorSpec, file: AccumulatorFile | None) -> HostedAccumulator:
         hosted = HostedAccumulator(shared_name, spec, file)
-        hosted.state.holders = self._holders
+        hosted.state.hosting.holders = self._holders
         if self._holders is not None and hosted.state.held_bytes:  # Its checkpoint had gradients.
             self._holders.add(hosted.state)
         return hosted
@@ -334,11 +335,11 @@ class AccumulatorRegistry:
         with self._lock:
             return hosted.leases.acquire(worker, session)
 
-    def end_lease(self, hosted: HostedAccumulator, worker: Worker, session: object, finished_at: int | None) -> None:
+    def end_lease(self, hosted: HostedAccumulator, worker: Worker, session: object, finish: Finish | None) -> None:
         """End a session's lease on a worker. After the last lease, the accumulator stops waiting for the worker."""
         with self._lock:
             if hosted.leases.release(worker, session):
-                hosted.state.leave(worker, finished_at=finished_at)
+                hosted.state.leave(worker, finish=finish)
 
     def all(self) -> list[HostedAccumulator]:
         """Return the accumulators, after closing the handles that were garbage-collected."""

@@ -7,6 +7,7 @@ import secrets
 
 from gradquorum.core.errors import ClosedError
 from gradquorum.core.rounds.membership import Worker
+from gradquorum.core.rounds.records import Finish
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.locks import new_lock, new_rlock
 from gradquorum.targets.channel import Channel
@@ -91,12 +92,13 @@ class Session:
             self._leases.setdefault(hosted, set()).add(worker)
             return self._registry.lease(hosted, worker, self)
 
-    def leave(self, hosted: HostedAccumulator, worker: Worker, finished_at: int | None) -> None:
-        """Remove a worker from an accumulator's live workers, even if other sessions hold leases on it."""
+    def leave(self, hosted: HostedAccumulator, worker: Worker, finish: Finish | None) -> None:
+        """Make a worker leave, even if other sessions hold leases on it, unless this session's handle was idle."""
         with self._lock:
             self._leases.get(hosted, set()).discard(worker)
-        self._registry.end_lease(hosted, worker, self, finished_at)
-        hosted.state.leave(worker, finished_at=finished_at)
+        self._registry.end_lease(hosted, worker, self, finish)
+        if finish is None or not finish.is_idle:  # A late restart must not finish in its namesake's place.
+            hosted.state.leave(worker, finish=finish)
 
     def end(self, *, end_leases: bool = True) -> None:
         """Close the handles and end the leases.
