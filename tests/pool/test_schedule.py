@@ -263,9 +263,11 @@ def test_steps_take_the_least_possible_time_once_the_slow_workers_are_known(seco
 @pytest.mark.parametrize("warm_up_seconds", [0.2, 1, 6])
 def test_slow_worker_delays_only_one_step_if_another_worker_is_spare(warm_up_seconds):
     pool = SimulatedPool(4, 3, warm_up_seconds=warm_up_seconds)
-    times = pool.run(100, taking(3, 1, 1, 1))
+    times = pool.run(10, taking(3, 1, 1, 1))
+    repeats = sum(pool.counts("repeats"))
+    times += pool.run(90, taking(3, 1, 1, 1))
     assert sum(times) < 102.1  # One step may take 3 seconds, and all others take 1.
-    assert sum(pool.counts("repeats")) <= 8
+    assert sum(pool.counts("repeats")) - repeats == 5  # The slow worker is tried, and overtaken, after each rest.
 
 
 def test_batches_sent_together_to_a_slow_worker_are_overtaken():
