@@ -342,7 +342,8 @@ def test_timeout_names_only_the_worker_that_has_not_joined(make):
     with gq.SyncReplicas(make_acc(make, 3), 1, num_workers=3, update=ignore) as sync:
         live = train(sync, 0, 0)
         train(sync, 2, 1).leave()
-        live.apply(one(0))
+        sync.group.publish()
+        begin_and_apply(live)
         with pytest.raises(gq.DeadlineExceededError, match="workers that have not joined: 1") as caught:
             gq.SyncReplicas(sync.group, "all", num_workers=3, update=ignore).run(None, timeout=0.05)
         assert caught.value.missing == (1,)

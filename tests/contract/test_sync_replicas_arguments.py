@@ -70,7 +70,7 @@ def test_signatures_match_the_specification():
         )
 
     assert names(gq.SyncReplicas) == ("group, num_required, *num_workers, *update, *max_per_worker=1, *params=None")
-    assert names(gq.SyncReplicas.run) == "self, rounds, *timeout=None"
+    assert names(gq.SyncReplicas.run) == "self, rounds=None, *timeout=None, *batches=None"
     assert names(gq.SyncReplicas.worker) == "self, worker"
     assert names(gq.SyncReplicas.close) == "self"
 

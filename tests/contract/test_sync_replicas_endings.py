@@ -119,7 +119,7 @@ def test_unrelated_unavailable_error_is_not_mistaken_for_shutdown(make):
 
 
 def test_run_logs_when_the_last_backup_worker_has_left(make, monkeypatch, caplog):
-    monkeypatch.setattr("gradquorum.training.sync_replicas._CHECK_BACKUPS_SECONDS", 0)
+    monkeypatch.setattr("gradquorum.training.monitor._CHECK_SECONDS", 0)
     with gq.SyncReplicas(make_acc(make, 2), 1, num_workers=2, update=ignore) as sync:
         backup = sync.worker(1)
         with sync.worker(0) as worker:

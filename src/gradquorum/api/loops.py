@@ -18,6 +18,7 @@ class LoopWorker(Protocol):
 
     _name: int | str
     _live: bool
+    _batch: int | None
 
     @property
     def step(self) -> int:

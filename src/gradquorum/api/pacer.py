@@ -31,8 +31,9 @@ class Pacer:
 
     Attributes:
         awaited: the step to wait for before the next gradient, or None if the worker need not wait.
-        ready: the step and the position that an apply with ``wait=True`` has found, until the worker begins.
+        ready: the step and the position or batch that an apply with ``wait=True`` has found, until it is used.
         failure: an error that ended the wait of such an apply. The worker's next call raises it.
+        uses_queue: whether the worker waits for batches. The accumulator then knows all that the wait depends on.
         is_outdated: whether the round may have a gradient of this worker whose receipt was not recorded.
     """
 
@@ -42,11 +43,11 @@ class Pacer:
         self.awaited: int | None = None
         self.ready: Start | None = None
         self.failure: GradQuorumError | None = None
-        self.is_outdated = False
+        self.uses_queue = self.is_outdated = False
 
     def new_hold(self, timeout: float | None) -> Hold:
         """Return the request to hold an apply's reply. The hold ends in time for the log line about a long wait."""
-        return Hold(self._quota, Deadline(_first_slice(timeout)))
+        return Hold(None if self.uses_queue else self._quota, Deadline(_first_slice(timeout)))
 
     def record(self, receipt: ApplyReceipt, hold: Hold | None, since: float | None, timeout: float | None) -> None:
         """Note a receipt. For an apply with ``wait=True``, which began at the time `since`, finish its wait.
@@ -61,7 +62,7 @@ class Pacer:
             self.ready, self.awaited = hold.start, None
         elif since is not None and (timeout is None or monotonic() < since + timeout):
             try:
-                self.ready = self._wait(awaited, since, timeout)
+                self.ready = self._wait(None if self.uses_queue else awaited, since, timeout)
             except (DeadlineExceededError, CancelledError, ClosedError):
                 pass  # The next wait finds this out again.
             except GradQuorumError as error:  # Lost gradients are reported only once.
@@ -87,6 +88,11 @@ class Pacer:
             start = self._client.control(Begin(self._worker))
         return start
 
+    def next_batch(self, timeout: float | None) -> Start:
+        """Wait until the worker may begin, and return the published step and the worker's batch."""
+        start, self.ready = self.ready, None
+        return self._wait(None, monotonic(), timeout) if start is None else start
+
     def _catch_up(self) -> None:
         """Find out which step to wait for, without a receipt."""
         control = self._client.control
@@ -97,22 +103,25 @@ class Pacer:
         self.awaited = min(earlier + 1, MAX_STEP) if is_full else control(GlobalStep())
         self._quota, self.ready, self.is_outdated = Quota(earlier, used), None, False
 
-    def _wait(self, step: int, since: float, timeout: float | None) -> Start:
-        """Wait for a step, until `timeout` seconds after the time `since`."""
+    def _wait(self, step: int | None, since: float, timeout: float | None) -> Start:
+        """Wait for a step, or for a batch if that is None, until `timeout` seconds after the time `since`."""
         wait, end = None, math.inf if timeout is None else since + timeout
         seconds = since + _first_slice(timeout) - monotonic()
         while True:
             try:
                 start = self._client.wait_to_begin(self._worker, step, max(seconds, 0.0))
             except DeadlineExceededError as error:
-                need = max(step, error.have + 1)  # If `step` is published, the round has no room for the worker.
+                # If `step` is published, the round has no room for the worker.
+                need = error.have + 1 if step is None else max(step, error.have + 1)
                 if monotonic() >= end:
                     words = f"begin: have {error.have}, need {need} after {timeout} s"
                     raise DeadlineExceededError(words, have=error.have, need=need) from None
                 wait = wait or LongWait(since)
                 if wait.is_due():
                     words = "worker %r has waited %.0f s for step %d: the chief has published step %d"
-                    if self._quota.used and self._spec.options.max_per_worker is None:
+                    if step is None:
+                        words += ". The queue deals batches only once the chief calls run(batches=...) for them"
+                    elif self._quota.used and self._spec.options.max_per_worker is None:
                         words += ". If the round needs several gradients of this worker, set max_per_worker"
                     _logger.warning(words, self._worker, wait.seconds, need, error.have)
                 seconds = min(end - monotonic(), wait.log_after)

@@ -23,9 +23,9 @@ from gradquorum.targets.store import check_fit
 def load_tables(folder: str | os.PathLike[str]) -> Parameters:
     """Load the tables of a `Parameters` checkpoint for evaluation or serving. No accumulator is needed.
 
-    The result is a read-only `Parameters` with `lookup`, `export`, `export_rows`, `num_rows`, `step`, `positions` and
-    `extra`. It holds the rows but not the optimizer state, and does not reflect later saves. Threads and forked
-    children can share it.
+    The result is a read-only `Parameters` with `lookup`, `export`, `export_rows`, `num_rows`, `step`, `positions`,
+    `num_batches` and `extra`. It holds the rows but not the optimizer state, and does not reflect later saves. Threads
+    and forked children can share it.
 
     Args:
         folder: a checkpoint written by `Parameters` or `gradquorum.torch.save_checkpoint`. Training may have run in one

@@ -27,6 +27,8 @@ from numpy.typing import NDArray
 
 from gradquorum.core.checkpoint.files import replacing
 from gradquorum.core.errors import CheckpointError, DivergedError, InvalidArgumentError, escaped
+from gradquorum.core.rounds.batch_set import NO_BATCHES
+from gradquorum.core.rounds.records import Progress
 from gradquorum.core.system.file_locks import folder_lock
 from gradquorum.core.system.files import sync_folder
 from gradquorum.tables import checkpoint
@@ -74,12 +76,13 @@ class History(NamedTuple):
 def for_run(folder: str, manifest: Manifest, settings: Settings, history: History) -> Manifest:
     """Return a folder's manifest with the job and the positions that a run has once it has loaded the folder.
 
-    A run that has a folder of its own stays its own job. Another job's positions are in other data, so they start at 0.
+    A run that has a folder of its own stays its own job. Another job's positions and batches are in other data, so they
+    start at 0.
     """
     manifest = replace(manifest)
     if settings.folder is not None and not is_same(folder, settings.folder) and manifest.job != history.job:
         manifest.job = history.job
-        manifest.set_positions({}, None)
+        manifest.set_progress(Progress({}, NO_BATCHES), None)
     expected = settings.options.expected_workers
     if manifest.num_workers is None and expected is not None and len(manifest.positions) > expected:
         manifest.num_workers = len(manifest.positions)  # The number was not saved, but was at least this.

@@ -21,11 +21,13 @@ def unpack_receipt(status: int, step: int, lag: int, num_accumulated: int, first
     return ApplyReceipt(STATUSES[status], step, lag, num_accumulated, first)
 
 
-def pack_hold(hold: Hold) -> tuple[int, int, float]:
+def pack_hold(hold: Hold) -> tuple[int | None, int, float]:
     """Return the part of a hold that its target needs: the fields of the quota, and the seconds left."""
+    if hold.quota is None:
+        return None, 0, hold.deadline.left()
     return hold.quota.step, hold.quota.used, hold.deadline.left()
 
 
-def unpack_hold(step: int, used: int, seconds: float) -> Hold:
+def unpack_hold(step: int | None, used: int, seconds: float) -> Hold:
     """Rebuild a hold from the result of `pack_hold`."""
-    return Hold(Quota(step, used), Deadline(seconds))
+    return Hold(None if step is None else Quota(step, used), Deadline(seconds))

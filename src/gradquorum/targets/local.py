@@ -19,7 +19,7 @@ from gradquorum.core.errors import ClosedError, InvalidArgumentError, NoSuchName
 from gradquorum.core.inputs.plain import PlainGradient
 from gradquorum.core.inputs.specs import AccumulatorSpec
 from gradquorum.core.inputs.validation import CheckedGradient
-from gradquorum.core.rounds.pacing import StepWait
+from gradquorum.core.rounds.pacing import wait_for
 from gradquorum.core.rounds.quorum import Quorum
 from gradquorum.core.rounds.records import ApplyOptions, Finish, Merged, Snapshot, Start
 from gradquorum.core.rounds.stalls import expire
@@ -258,10 +258,10 @@ class LocalClient(AbstractClient):
     def wait_published(self, step: int, timeout: float | None) -> int:
         return self._state.publication.wait(self._handle, step, Deadline(timeout))
 
-    def wait_to_begin(self, worker: int | str, step: int, timeout: float | None) -> Start:
+    def wait_to_begin(self, worker: int | str, step: int | None, timeout: float | None) -> Start:
         state, deadline = self._checked_core().state, Deadline(timeout)
-        wait = StepWait(state, worker, step, deadline)
-        state.publication.wait(self._handle, step, deadline, wait.seconds_left)
+        wait = wait_for(state, worker, step, deadline)
+        state.publication.wait(self._handle, wait.step, deadline, wait.seconds_left)
         return wait.start
 
     def join(self, worker: int | str) -> bool:
@@ -335,11 +335,13 @@ def _wait(state: AccumulatorState, take: QueuedTake, deadline: Deadline) -> None
     if deadline.timeout != 0:
         state.check_may_wait()
     wait = LongWait()
-    while not take.wait(deadline.left(wait.log_after)):
+    while not take.wait(take.seconds_to_wait(deadline.left(wait.log_after))):
         if deadline.passed:
             expire(state, take)  # This is a no-op if the take already has an outcome.
         elif wait.is_due():
             log_waiting(lambda: ExplainStall().run(state, take.handle), take.num_required, wait)
+        else:
+            state.serve()
 
 
 def _roll_back_orphaned_takes(core: AccumulatorCore) -> None:

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.errors import InvalidArgumentError, ResourceExhaustedError
 from gradquorum.core.rounds.quorum import Quorum
-from gradquorum.core.rounds.records import Summary
+from gradquorum.core.rounds.records import Progress, Summary
 from gradquorum.tables.settings import Init, InitialRows
 from gradquorum.tables.table_set import Wanted
 from gradquorum.tables.view import AbstractReader, Rows
@@ -92,8 +92,8 @@ class AbstractTableStore(ABC):
         """Call `read`, which uses `reader`, while no update can change the tables."""
 
     @abstractmethod
-    def positions(self) -> Mapping[int | str, int]:
-        """Return the workers' positions after the gradients that the tables have."""
+    def progress(self) -> Progress:
+        """Return the workers' positions and the queue's batches, after the gradients that the tables have."""
 
     @abstractmethod
     def update(self, num_required: Quorum, timeout: float | None) -> Summary:

@@ -17,10 +17,10 @@ def check_quorum(num_required: object, num_workers: int, max_per_worker: int) ->
         InvalidArgumentError: `num_required` is invalid, or exceeds what these workers can provide.
     """
     if isinstance(num_required, str):
-        rule = re.fullmatch(r"all(?:-(\d{1,18}))?", num_required)
+        rule = re.fullmatch(r"auto|all(?:-(\d{1,18}))?", num_required)
         if rule is None:
             raise InvalidArgumentError(
-                f"num_required: expected a number, 'all' or 'all-b' with a number b, got {show(num_required)}"
+                f"num_required: expected a number, 'auto', 'all' or 'all-b' with a number b, got {show(num_required)}"
             )
         if max_per_worker != 1:
             raise InvalidArgumentError(
@@ -32,7 +32,7 @@ def check_quorum(num_required: object, num_workers: int, max_per_worker: int) ->
             raise InvalidArgumentError(
                 f"num_required: expected 'all-b' with b less than num_workers={num_workers}, got {num_required!r}"
             )
-        return LiveQuorum(number)
+        return LiveQuorum(number, is_auto=num_required == "auto")
     number = as_integer("num_required", num_required)
     most = num_workers * max_per_worker
     if not 1 <= number <= most:

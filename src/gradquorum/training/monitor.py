@@ -34,22 +34,22 @@ class WorkerMonitor:
         """The workers that were dead at the last check."""
 
     def log_losses(self, quorum: LiveQuorum) -> None:
-        """Log the deaths in an epoch, or else that the last backup worker is gone."""
+        """Log the deaths in an epoch or a loop over the queue, or else that the last backup worker is gone."""
         now = monotonic()
         if now - self._checked_at < _CHECK_SECONDS:
             return
         self._checked_at = now
-        if quorum.drains:
-            self._log_deaths()
+        if quorum.batches is not None:
+            self._log_deaths("The others train their batches")
+        elif quorum.drains:
+            self._log_deaths("The epoch cannot end until they are restarted")
         elif quorum.fixed is not None:
             self._log_last_backup(quorum.fixed)
 
-    def _log_deaths(self) -> None:
+    def _log_deaths(self, effect: str) -> None:
         known, self._dead = set(self._dead), self._group._client.control(GetRoster()).dead
         if dead := [worker for worker in self._dead if worker not in known]:
-            _logger.warning(
-                "run: these workers have died: %s. The epoch cannot end until they are restarted", name_some(dead)
-            )
+            _logger.warning("run: these workers have died: %s. %s", name_some(dead), effect)
 
     def _log_last_backup(self, need: int) -> None:
         had_backups, live = self._has_backups, self._group.num_workers
@@ -75,6 +75,10 @@ class WorkerMonitor:
             roster = client.control(GetRoster(has_timed_out=is_final))
             missing = missing.difference(roster.finished).union(roster.dead, roster.absent)
             explanation += _explain_epoch(roster)
+        elif quorum.batches is not None:
+            if absent := client.control(GetRoster()).absent:
+                explanation += f"\n  workers that have not joined: {name_some(absent)}"
+            explanation += "\n  a worker that applies nothing gets its batch again: to skip it, apply an empty gradient"
         return DeadlineExceededError(
             f"run: have {error.have}, need {error.need} ({self._declared!r} of {self._num_workers}) at step "
             f"{error.step} {how_long}; {self._group.num_workers} workers live, not heard from since that step was "

@@ -15,7 +15,7 @@ from gradquorum.core.engine.interface import Block, Reducer
 from gradquorum.core.inputs.specs import AccumulatorSpec, DenseSpec
 from gradquorum.core.rounds.records import CONTRIBUTION_BYTES, Contribution, Prefix
 from gradquorum.core.rounds.state import AccumulatorState
-from gradquorum.core.rounds.tally import add_up
+from gradquorum.core.rounds.tally import tally_of_sum
 
 _MIN_BYTES = 1 << 20
 """The log size above which compaction is considered."""
@@ -131,7 +131,7 @@ class Compactor:
             tuple(next((c.row_shapes[i] for c in contributions if c.row_shapes[i] is not None), None) for i in members),
             sum(block.num_bytes for block in blocks),
             num_gradients=sum(contribution.num_gradients for contribution in contributions),
-            tally=add_up(contributions),
+            tally=tally_of_sum(contributions),
         )
         return merged if growth is None or merged.num_bytes < prefix.num_bytes else None, threshold
 

@@ -5,7 +5,8 @@ process that holds the accumulator's state, an `AccumulatorState`.
 
 If the accumulator lives in a server process, a client sends the operation as a message. The server validates the fields
 against their type annotations, so give each field the narrowest type. A field holds a number, a bool, None, a
-string, a worker's id, or the workers' positions. The client decodes the reply as the return type of `run`.
+string, a worker's id, the workers' positions or a `BatchSet`. The client decodes the reply as the return type of
+`run`.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from msgspec import Meta, Struct
 from gradquorum.core.rounds import monitoring, stalls
 from gradquorum.core.rounds.activity import Recording
 from gradquorum.core.rounds.arrivals import ArrivalReport, arrival_report
+from gradquorum.core.rounds.batch_set import NO_BATCHES, BatchSet
 from gradquorum.core.rounds.epochs import Roster
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.records import Start, WaitStats
@@ -138,7 +140,15 @@ class Position(Operation[int], frozen=True):
     worker: Worker
 
     def run(self, state: AccumulatorState, handle: Handle) -> int:
+        state.scheduler.check_no_queue(self.worker)
         return state.positions.read(self.worker)
+
+
+class NumBatches(Operation[int], frozen=True):
+    """The number of the queue's batches that were skipped, or have been delivered to a take."""
+
+    def run(self, state: AccumulatorState, handle: Handle) -> int:
+        return state.num_batches()
 
 
 class EndEpoch(Operation[bool], frozen=True):
@@ -240,13 +250,16 @@ class RollBack(Operation[None], frozen=True):
     """The positions of all workers at that step. None only takes back the dropped gradients."""
     num_workers: Count | None = None
     """The number of workers that `positions` are for, if it is known."""
+    batches: BatchSet = NO_BATCHES
+    """The queue's batches at that step. It is ignored without `positions`."""
     is_dry_run: bool = False
     """Whether only to check that the request can be sent."""
 
     def run(self, state: AccumulatorState, handle: Handle) -> None:
         if not self.is_dry_run:
             state.positions.note_num_workers(self.num_workers)
-            state.roll_back(handle, self.step, None if self.positions is None else dict(self.positions))
+            positions = None if self.positions is None else dict(self.positions)
+            state.roll_back(handle, self.step, positions, self.batches)
 
 
 class ObserveArrivals(Operation[None], frozen=True):

@@ -237,7 +237,9 @@ class AccumulatorCore:
         self, handle: Handle, blocks: tuple[Block, ...], row_shapes: RowShapes, num_bytes: int, options: ApplyOptions
     ) -> ApplyReceipt | None:
         """Submit the blocks of the fast path. Return None if the gradient is invalid, so that `apply` reports why."""
-        contribution = Contribution(blocks, row_shapes, num_bytes, options.worker, options.sequence, options.position)
+        contribution = Contribution(
+            blocks, row_shapes, num_bytes, options.worker, options.sequence, options.position, options.batch
+        )
         if options.metrics is not None or options.weight != 1.0:
             contribution.tally = tally_of_one(options.weight, options.metrics)
         if self._check_finite and not all(block.finite for block in blocks):
@@ -295,7 +297,7 @@ class AccumulatorCore:
             finite = finite and block.finite
         is_zero_copy = options.zero_copy and _borrows(blocks, gradients)
         row_shapes = tuple([gradient.row_shape for gradient in gradients])
-        origin = options.worker, options.sequence, options.position
+        origin = options.worker, options.sequence, options.position, options.batch
         contribution = Contribution(
             tuple(blocks), row_shapes, num_bytes, *origin, finite, is_zero_copy, lag=lag, vanishes=vanishes
         )
@@ -378,7 +380,7 @@ class AccumulatorCore:
         """
         contributions = detached.contributions
         if self._by_worker:
-            contributions = sorted(contributions, key=_worker_order)
+            contributions = sorted(contributions, key=_batch_order if detached.batches.stop else _worker_order)
         is_low_memory = self._compactor.is_low_memory
         if is_low_memory:
             trim_large()
@@ -419,14 +421,18 @@ class AccumulatorCore:
         tally = add_up(contributions, with_spans=self.state.has_parameters)
         metrics = {name: total / weight for name, (total, weight) in tally.sums.items()}
         positions = {worker: stop for worker, (_, stop) in tally.spans.items()}
-        return Merged(
-            members, detached.num_gradients, detached.step, workers, tuple(left_out), tally.weight, metrics, positions
-        )
+        totals = tally.weight, metrics, positions, detached.batches if detached.batches.stop else None
+        return Merged(members, detached.num_gradients, detached.step, workers, tuple(left_out), *totals)
 
 
 def _borrows(blocks: Sequence[Block], gradients: CheckedGradient) -> bool:
     """Return whether a block refers to the caller's memory, and not merely to validation's copy."""
     return any(block.is_zero_copy and gradient.borrowed for block, gradient in zip(blocks, gradients, strict=True))
+
+
+def _batch_order(contribution: Contribution) -> int:
+    """Sort by the queue's batch, because any worker may have computed it."""
+    return contribution.batch or 0
 
 
 def _worker_order(contribution: Contribution) -> tuple[tuple[bool, int, str], bool, int]:

@@ -13,8 +13,10 @@ from gradquorum.core.checkpoint.header import ContributionHeader
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arrays import MAX_INT64
 from gradquorum.core.inputs.specs import AccumulatorSpec
+from gradquorum.core.rounds.batch_set import BatchSet
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.records import Contribution
+from gradquorum.core.rounds.tally import batches_of
 
 _MAX_LAG = 2**64 - 1
 """The largest difference between two int64 steps."""
@@ -64,6 +66,16 @@ def check_accepted(accepted: Mapping[Worker, int], log: Sequence[Contribution], 
         raise InvalidArgumentError(
             f"state: expected {number} gradients, 1 to max_per_worker={options.max_per_worker} from each worker, "
             f"got {accepted}"
+        )
+
+
+def check_batches(counted: BatchSet, entries: Sequence[Contribution]) -> None:
+    """Check that the gradients of a job that uses the queue are for distinct batches, which have counted."""
+    held = batches_of(entries)
+    expected = num_gradients_of(entries) if counted else 0
+    if not len(set(held)) == len(held) == expected or not all(batch in counted for batch in held):
+        raise InvalidArgumentError(
+            f"state: expected gradients for {expected} distinct batches of {counted}, got the batches {held}"
         )
 
 

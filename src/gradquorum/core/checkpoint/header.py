@@ -7,15 +7,20 @@ from typing import Annotated, Any, TypeVar
 
 import msgspec
 import numpy as np
+from msgspec import UNSET, UnsetType
 
 from gradquorum.core.checkpoint.spec import SavedSpec
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.rounds.batch_set import BatchSet
 from gradquorum.core.rounds.membership import Worker
 
 HEADER = "header"
 """The name of the array that holds the header."""
-VERSION = 3
-"""The format version. Increase it if an older release would misread new files. All earlier versions stay readable."""
+VERSION = 4
+"""The newest format version. Increase it if an older release would misread new files. All earlier ones stay readable.
+
+Version 4 added the queue's batches. A state without any leaves those fields out, and has version 3.
+"""
 
 Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
@@ -31,6 +36,8 @@ class TallyHeader(msgspec.Struct, forbid_unknown_fields=True):
     """For each metric, its weighted sum and the weight of the gradients that have it."""
     spans: list[tuple[Worker, Count, Count]]
     """For a sum of gradients, each worker's position before its first gradient and after its last one."""
+    batches: tuple[Count, ...] | UnsetType = UNSET
+    """For a sum of gradients, their batches."""
 
 
 class ContributionHeader(msgspec.Struct, forbid_unknown_fields=True):
@@ -50,6 +57,7 @@ class ContributionHeader(msgspec.Struct, forbid_unknown_fields=True):
     position: Count | None = None
     """The worker's position before this gradient."""
     tally: TallyHeader | None = None
+    batch: Count | UnsetType = UNSET
 
 
 class RoundHeader(msgspec.Struct, forbid_unknown_fields=True):
@@ -58,6 +66,8 @@ class RoundHeader(msgspec.Struct, forbid_unknown_fields=True):
     step: Int64
     workers: tuple[Worker, ...]
     log: list[ContributionHeader]
+    batches: BatchSet | UnsetType = UNSET
+    """The batches that have counted, up to and including this round."""
 
 
 class MarksHeader(msgspec.Struct, forbid_unknown_fields=True):
@@ -95,6 +105,8 @@ class Header(msgspec.Struct, forbid_unknown_fields=True):
     """The number of each worker's gradients that were used or skipped, or are in this state. Version 3 added it."""
     finishes: list[tuple[Worker, Count]] = []
     """How often each worker has finished since the last epoch ended."""
+    batches: BatchSet | UnsetType = UNSET
+    """The queue's batches that were used or skipped, or are in this state."""
     version: int = VERSION
 
 

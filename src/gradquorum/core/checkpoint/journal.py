@@ -170,7 +170,9 @@ def replay(state: State, records: Iterable[State]) -> State:
         accepted.update(changes.accepted)
         members.update(changes.members)
         positions.update(changes.positions)
-        header.finishes = changes.finishes
+        header.finishes, header.batches = changes.finishes, changes.batches
+        if changes.batches:
+            header.version = changes.version
         marks.update((one.worker, one) for one in changes.marks)
     header.accepted, header.members, header.marks = list(accepted.items()), list(members.items()), list(marks.values())
     header.positions = list(positions.items())

@@ -20,11 +20,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
+from msgspec import UNSET
 from numpy.typing import NDArray
 
 from gradquorum.core.checkpoint.checks import (
     by_name,
     check_accepted,
+    check_batches,
     check_contribution,
     check_deferred,
     check_workers,
@@ -44,8 +46,8 @@ from gradquorum.core.checkpoint.spec import check_same, to_saved, without_new_bu
 from gradquorum.core.engine.records import DenseParts, SparseParts
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.specs import MAX_BYTES, AbstractSpec, AccumulatorSpec, SparseSpec
+from gradquorum.core.rounds.batch_set import NO_BATCHES
 from gradquorum.core.rounds.dedup import Marks, check_marks
-from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.records import (
     Contribution,
     DetachedRound,
@@ -64,23 +66,18 @@ def encode(snapshot: Snapshot, spec: AccumulatorSpec, reducers: Sequence[Any]) -
         InvalidArgumentError: a worker's name cannot be encoded as JSON.
         MemoryError: an allocation failed.
     """
-
-    def headers(log: Sequence[Contribution]) -> list[ContributionHeader]:
-        return [
-            ContributionHeader(c.row_shapes, c.num_gradients, c.worker, c.sequence, c.lag, c.position, _saved(c.tally))
-            for c in log
-        ]
-
     header = Header(
         spec=to_saved(spec),
         step=snapshot.step,
         published_step=snapshot.published_step,
         num_stale=snapshot.num_stale,
-        log=headers(snapshot.log),
+        log=_headers(snapshot.log),
         accepted=list(snapshot.accepted.items()),
-        deferred=headers(snapshot.deferred),
+        deferred=_headers(snapshot.deferred),
         undelivered=[
-            RoundHeader(detached.step, tuple(detached.workers), headers(detached.contributions))
+            RoundHeader(
+                detached.step, tuple(detached.workers), _headers(detached.contributions), detached.batches or UNSET
+            )
             for detached in snapshot.undelivered
         ],
         # The marks are the sequence numbers of each worker's recent gradients. They identify duplicates.
@@ -88,6 +85,8 @@ def encode(snapshot: Snapshot, spec: AccumulatorSpec, reducers: Sequence[Any]) -
         members=list(snapshot.workers.items()),  # The file format calls the workers "members".
         positions=list(snapshot.positions.items()),
         finishes=list(snapshot.finishes.items()),
+        batches=snapshot.batches or UNSET,
+        version=4 if snapshot.batches else 3,
     )
     arrays = {HEADER: np.frombuffer(to_json(header), np.uint8).copy()}
     undelivered = [detached.contributions for detached in snapshot.undelivered]
@@ -127,6 +126,8 @@ def decode(state: Mapping[str, Any], spec: AccumulatorSpec, reducers: Sequence[A
     _row_shapes(deferred, spec)
     accepted = by_name("accepted", header.accepted)
     check_accepted(accepted, log, spec)
+    batches = header.batches or NO_BATCHES
+    check_batches(batches, [one for entries in logs.values() for one in entries])
     return Snapshot(
         header.step,
         header.published_step,
@@ -136,22 +137,37 @@ def decode(state: Mapping[str, Any], spec: AccumulatorSpec, reducers: Sequence[A
         _row_shapes(log, spec),
         accepted,
         deferred,
-        [
-            _detached_round(detached.step, detached.workers, logs[f"undelivered.{i}"], spec)
-            for i, detached in enumerate(header.undelivered)
-        ],
+        [_detached_round(detached, logs[f"undelivered.{i}"], spec) for i, detached in enumerate(header.undelivered)],
         by_name("marks", [(marks.worker, check_marks(Marks(marks.highest, marks.window))) for marks in header.marks]),
         by_name("members", header.members),
         by_name("positions", header.positions),
         by_name("finishes", header.finishes),
+        batches,
     )
+
+
+def _headers(log: Sequence[Contribution]) -> list[ContributionHeader]:
+    return [
+        ContributionHeader(
+            one.row_shapes,
+            one.num_gradients,
+            one.worker,
+            one.sequence,
+            one.lag,
+            one.position,
+            _saved(one.tally),
+            UNSET if one.batch is None else one.batch,
+        )
+        for one in log
+    ]
 
 
 def _saved(tally: Tally | None) -> TallyHeader | None:
     if tally is None:
         return None
     sums = {name: (repr(total), repr(weight)) for name, (total, weight) in tally.sums.items()}
-    return TallyHeader(repr(tally.weight), sums, [(worker, *span) for worker, span in tally.spans.items()])
+    spans = [(worker, *span) for worker, span in tally.spans.items()]
+    return TallyHeader(repr(tally.weight), sums, spans, tally.batches or UNSET)
 
 
 def _tally(where: str, header: TallyHeader | None) -> Tally | None:
@@ -164,7 +180,7 @@ def _tally(where: str, header: TallyHeader | None) -> Tally | None:
         raise InvalidArgumentError(f"state: {where}: expected numbers as weights and metrics: {error}") from error
     if not (weight >= 0 and all(weight > 0 for _, weight in sums.values())):
         raise InvalidArgumentError(f"state: {where}: expected positive weights, got {header}")
-    return Tally(weight, sums, {worker: (start, stop) for worker, start, stop in header.spans})
+    return Tally(weight, sums, {worker: (start, stop) for worker, start, stop in header.spans}, header.batches or ())
 
 
 def _logs(log: Any, deferred: Any, undelivered: Sequence[Any]) -> Iterator[tuple[str, Any]]:
@@ -229,6 +245,7 @@ def _contribution(
         header.worker,
         header.sequence,
         header.position,
+        None if header.batch is UNSET else header.batch,
         num_gradients=header.num_gradients,
         lag=header.lag,
         tally=_tally(where, header.tally),
@@ -251,15 +268,22 @@ def _check_rows(member: AbstractSpec, parts: SparseParts) -> None:
         raise InvalidArgumentError(f"indices: expected ids below {rows}, got {parts.indices[-1]}")
 
 
-def _detached_round(
-    step: int, workers: tuple[Worker, ...], log: list[Contribution], spec: AccumulatorSpec
-) -> DetachedRound:
+def _detached_round(header: RoundHeader, log: list[Contribution], spec: AccumulatorSpec) -> DetachedRound:
     """Validate and build the record of a log that reached its quorum, but that `take_grad` has not returned."""
     if not log:
         raise InvalidArgumentError("state: an undelivered round has no gradients")
-    check_workers(workers, log, spec)
+    check_workers(header.workers, log, spec)
     num_bytes = sum(contribution.num_bytes for contribution in log)
-    return DetachedRound(log, _row_shapes(log, spec), num_gradients_of(log), num_bytes, step, 0, workers)
+    return DetachedRound(
+        log,
+        _row_shapes(log, spec),
+        num_gradients_of(log),
+        num_bytes,
+        header.step,
+        0,
+        header.workers,
+        header.batches or NO_BATCHES,
+    )
 
 
 def _row_shapes(log: Sequence[Contribution], spec: AccumulatorSpec) -> RowShapes:

@@ -73,7 +73,7 @@ class Membership:
         """The reason why each worker left, if a reason was given, as one short line."""
         self.expected = expected_workers
         self._max_per_worker = max_per_worker
-        self._max_quorum = (
+        self.max_quorum = (
             None if expected_workers is None or max_per_worker is None else expected_workers * max_per_worker
         )
         """The most gradients that one step can collect, or None if there is no bound. It is constant."""
@@ -134,9 +134,14 @@ class Membership:
         """Let the epoch wait for workers that are dead or dying."""
         self._restarting |= dict.fromkeys(dead)
 
-    def awaits_restarts(self, quorum: Quorum) -> bool:
-        """Return whether a quorum is part of an epoch that waits for its dead workers, and so must not fail."""
-        return isinstance(quorum, LiveQuorum) and quorum.drains and bool(self.dead) and not self.newly_dead
+    def is_unreachable(self, quorum: Quorum, num_possible: int) -> bool:
+        """Return whether a take must fail, because its round can get no more than `num_possible` gradients."""
+        if self.smallest_size(quorum) <= num_possible:
+            return False
+        if isinstance(quorum, int):
+            return True
+        awaits_restarts = quorum.drains and self.dead and not self.newly_dead
+        return not awaits_restarts and quorum.batches is None  # `Scheduler` ends a take of the queue.
 
     def replace(self, workers: dict[Worker, bool], finishes: Mapping[Worker, int], log: Log, deferred: Log) -> None:
         """Replace all workers. `workers` maps each new worker to whether it is live."""
@@ -159,6 +164,11 @@ class Membership:
         """A new dict of every worker that ever joined, and whether it is live."""
         return dict(self._live)
 
+    @property
+    def live(self) -> list[Worker]:
+        """A new list of the live workers."""
+        return list(self._present)
+
     def missing(self, log: Log) -> Sample:
         """Return the live workers that have no gradient in `log`. The cost does not grow with the number of names."""
         num_contributors = len(log.by_worker)
@@ -180,7 +190,7 @@ class Membership:
 
     def smallest_size(self, quorum: Quorum) -> int:
         """Return the fewest gradients that can ever satisfy a quorum. Raise if no round can be that large."""
-        most = self._max_quorum
+        most = self.max_quorum
         if isinstance(quorum, int):
             if most is not None and quorum > most:
                 raise InvalidArgumentError(
@@ -197,26 +207,30 @@ class Membership:
             return quorum
         needed = quorum.fixed
         if needed is None or (self.num_left and self._can_drain(quorum)):
-            assert self._max_per_worker is not None and self._max_quorum is not None
-            needed = needed or self._max_quorum
+            assert self._max_per_worker is not None and self.max_quorum is not None
+            needed = needed or self.max_quorum
             if self.num_left:
-                possible = self._max_per_worker * (self.num_live + self._num_awaited) + self._num_from_departed(log)
+                possible = self._max_per_worker * (self.num_live + self.num_awaited) + self._num_from_departed(log)
                 needed = min(needed, possible)
             needed = max(needed - quorum.spare, 1)
-        if log.num_gradients >= needed and not log.num_bytes and self.missing(log).total:
+        if log.num_gradients >= needed and quorum.batches is None and self.starves(log):
             return log.num_gradients + 1
         return needed
 
+    def starves(self, log: Log) -> bool:
+        """Return whether a round has only empty gradients, while a live worker has none in it."""
+        return not log.num_bytes and self.missing(log).total > 0
+
     @property
-    def _num_awaited(self) -> int:
+    def num_awaited(self) -> int:
         """The number of expected workers that have not joined yet."""
         return max((self.expected or 0) - len(self._live), 0)
 
     def _can_drain(self, quorum: LiveQuorum) -> bool:
-        """Return whether a quorum is part of an epoch, and the workers that have not died would be enough for it."""
+        """Return whether a fixed quorum shrinks. In an epoch, the workers that have not died must be enough for it."""
         if not quorum.drains:
-            return False
-        num_workers = len(self._live) - len(self.dead) + self._num_awaited
+            return quorum.batches is not None
+        num_workers = len(self._live) - len(self.dead) + self.num_awaited
         return num_workers * (self._max_per_worker or 1) >= (quorum.fixed or 1)
 
     def unreachable_error(self, quorum: Quorum, num_possible: int, num_arrived: int) -> UnavailableError:

@@ -1,7 +1,8 @@
 """Decides when a worker may begin its next step.
 
 A worker adds at most `max_per_worker` gradients to a round, or one if that option is not set. It then waits until the
-next step is published. The wait runs where the accumulator's state is, so a waiting worker makes no calls.
+next step is published. A worker of the queue also waits for a batch. The wait runs where the accumulator's
+state is, so a waiting worker makes no calls.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import math
 
 from gradquorum.core.inputs.specs import AccumulatorSpec
 from gradquorum.core.rounds.membership import Worker
-from gradquorum.core.rounds.records import Quota, Start
+from gradquorum.core.rounds.records import Hold, Quota, Start
 from gradquorum.core.rounds.state import MAX_STEP, AccumulatorState
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
@@ -71,6 +72,8 @@ class StepWait:
     def seconds_left(self) -> float:
         """Return the time until the worker may begin, unless the state changes. The caller holds the state's lock."""
         seconds = self._seconds_left()
+        if not seconds and self._state.scheduler.is_active:
+            seconds = self._state.admit(self._worker)
         if not seconds:
             self.start = self._state.begin(self._worker)
         return seconds
@@ -93,3 +96,51 @@ class StepWait:
         now = monotonic()
         self._needed_at = min(self._needed_at, now)
         return max(min(self._needed_at + REPEAT_SECONDS, self.deadline.at) - now, 0.0)
+
+
+class BatchWait:
+    """One worker's wait for a batch of the queue, and for the step in which to compute it."""
+
+    __slots__ = ("_state", "_worker", "deadline", "start")
+
+    step = ANY_STEP
+
+    def __init__(self, state: AccumulatorState, worker: Worker, deadline: Deadline) -> None:
+        self._state, self._worker = state, worker
+        self.deadline = deadline
+        self.start: Start
+        """The step and the batch, once the wait is over."""
+
+    def seconds_left(self) -> float:
+        """Return the time until the worker may begin, unless the state changes. The caller holds the state's lock.
+
+        Raises:
+            InvalidArgumentError: the job cannot use the queue.
+        """
+        state, worker = self._state, self._worker
+        if state.scheduler.use_queue(worker):
+            state.serve()  # A take that is not for the queue must fail.
+        is_published = state.publication.step == state.step and not state.publication.is_outdated
+        if not (is_published and state.has_room_for(worker) and state.scheduler.queue.num_remaining):
+            return math.inf
+        seconds = state.admit(worker)
+        if not seconds:
+            self.start = state.begin_batch(worker)
+        return seconds
+
+
+Wait = StepWait | BatchWait
+
+
+def wait_for(state: AccumulatorState, worker: Worker, step: int | None, deadline: Deadline) -> Wait:
+    """Return a worker's wait for a step, or for a batch if `step` is None."""
+    return BatchWait(state, worker, deadline) if step is None else StepWait(state, worker, step, deadline)
+
+
+def wait_after(
+    spec: AccumulatorSpec, state: AccumulatorState, worker: Worker, hold: Hold, receipt: ApplyReceipt
+) -> Wait:
+    """Return the wait for which a target holds the reply to an apply."""
+    if hold.quota is None:
+        return BatchWait(state, worker, hold.deadline)
+    return StepWait(state, worker, step_after(spec, hold.quota, receipt)[0], hold.deadline)

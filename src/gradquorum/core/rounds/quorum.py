@@ -24,8 +24,18 @@ class LiveQuorum(NamedTuple):
 
     Once no round can be completed, the take raises, and `AccumulatorState.end_epoch` decides what that means.
     """
+    is_auto: bool = False
+    """Whether this is ``"auto"``, which is ``"all"`` without the workers that are late; see `auto_quorum.py`."""
+    batches: int | None = None
+    """The number of the queue's batches to train in all, or None without the queue.
+
+    The quorum then shrinks to the live workers and the remaining batches. Once none remains, the take raises an
+    `UnavailableError` whose `needed` is 0.
+    """
 
     def __str__(self) -> str:
+        if self.is_auto:
+            return "auto"
         if self.fixed is not None:
             return str(self.fixed)
         return f"all-{self.spare}" if self.spare else "all"

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from gradquorum.core.rounds.batch_set import NO_BATCHES, BatchSet
 from gradquorum.core.system.clock import Deadline
 
 if TYPE_CHECKING:
@@ -75,9 +76,16 @@ CONTRIBUTION_BYTES = 1 << 10
 
 
 Start = tuple[int, int | None]
-"""What a worker begins a step with: the published step, and the worker's position if the program may read it."""
+"""What a worker begins with: the published step, and its batch or else its position if the program may read that."""
 Span = tuple[int, int]
 """The position of a worker's first gradient in a list, and its position after the last one."""
+
+
+class Progress(NamedTuple):
+    """How far in the data the gradients of some tables have come."""
+
+    positions: Mapping[int | str, int]
+    batches: BatchSet
 
 
 class Finish(NamedTuple):
@@ -97,6 +105,8 @@ class Tally(Struct, frozen=True, gc=False):
     """For each metric, its weighted sum and the weight of the gradients that have it."""
     spans: Mapping[int | str, Span] = {}
     """The positions of the gradients in a sum, by worker."""
+    batches: tuple[int, ...] = ()
+    """The queue's batches of the gradients in a sum."""
 
 
 class Quota(Struct, frozen=True, gc=False):
@@ -112,7 +122,8 @@ class Hold(Struct, eq=False, gc=False):
     A target may ignore the request, or end the hold early. The worker then waits with a call of its own.
     """
 
-    quota: Quota
+    quota: Quota | None
+    """None if the worker waits for a batch of the queue."""
     deadline: Deadline
     """When the hold ends at the latest."""
     start: Start | None = None
@@ -132,6 +143,8 @@ class ApplyOptions(Struct, frozen=True, eq=False, gc=False):
     position: int | None = None
     """The position for which the worker has computed the gradient, if the program has asked for it."""
     metrics: dict[str, float] | None = None
+    batch: int | None = None
+    """The queue's batch for which the worker has computed the gradient."""
 
 
 class Contribution(Struct, eq=False, weakref=True):
@@ -153,6 +166,7 @@ class Contribution(Struct, eq=False, weakref=True):
         vanishes: whether the scale factor of a late gradient has underflowed to 0. Such a gradient is dropped as stale.
         position: the worker's position before this gradient. If it is set when the gradient is offered, and the worker
             has another position by then, the gradient is for the wrong batch and is dropped as stale.
+        batch: the queue's batch, or None without the queue. A gradient has a batch or a position, but not both.
         tally: None if each gradient has the weight 1 and no metrics.
     """
 
@@ -162,6 +176,7 @@ class Contribution(Struct, eq=False, weakref=True):
     worker: int | str | None = None
     sequence: int | None = None
     position: int | None = None
+    batch: int | None = None
     finite: bool = True
     is_zero_copy: bool = False
     num_gradients: int = 1
@@ -181,6 +196,7 @@ class DetachedRound(Struct, eq=False):
         step: the global step before the round was detached.
         serial: a number that increases from round to round. Lower numbers are delivered first.
         workers: the named workers that contributed, each listed once.
+        batches: the queue's batches that have counted, up to and including this round.
         kept: the results merged so far, by member index. It is used only if merges are set to save memory by freeing
             the gradients as they sum them. If such a merge fails, the retry continues from these results.
     """
@@ -192,6 +208,7 @@ class DetachedRound(Struct, eq=False):
     step: int
     serial: int
     workers: Collection[int | str]
+    batches: BatchSet = NO_BATCHES
     kept: dict[int, list[Any]] | None = None
 
     def with_serial(self, serial: int) -> DetachedRound:
@@ -207,6 +224,7 @@ class Summary(NamedTuple):
     workers: tuple[int | str, ...]
     metrics: dict[str, float] | None = None
     positions: Mapping[int | str, int] | None = None
+    batches: BatchSet | None = None
     norm: float | None = None
     """The norm before clipping, or None if the update does not clip."""
     is_skipped: bool = False
@@ -230,6 +248,7 @@ class Merged(Struct, frozen=True, eq=False):
         weight: the total weight of the gradients, or None if that is their number.
         metrics: the mean of each metric, or None.
         positions: the position of each of those workers after this round. It may be None without `Parameters`.
+        batches: the queue's batches that have counted after this round. It may be None without `Parameters`.
     """
 
     members: Sequence[Any]
@@ -240,10 +259,11 @@ class Merged(Struct, frozen=True, eq=False):
     weight: float | None = None
     metrics: dict[str, float] | None = None
     positions: Mapping[int | str, int] | None = None
+    batches: BatchSet | None = None
 
     def summary(self) -> Summary:
         """Return the round without its arrays."""
-        return Summary(self.step, self.num_gradients, self.workers, self.metrics, self.positions)
+        return Summary(self.step, self.num_gradients, self.workers, self.metrics, self.positions, self.batches)
 
 
 class Prefix(Struct, eq=False, weakref=True):
@@ -319,3 +339,5 @@ class Snapshot(NamedTuple):
     positions: dict[int | str, int]
     finishes: dict[int | str, int]
     """How often each worker has finished since the last epoch ended. A worker that left and is not here has died."""
+    batches: BatchSet = NO_BATCHES
+    """The queue's batches that were used or skipped, or that the snapshot has gradients for."""

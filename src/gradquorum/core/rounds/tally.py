@@ -1,8 +1,10 @@
-"""Sums what gradients carry beside their rows: weights, metrics, and their workers' positions in the data."""
+"""Sums what gradients carry beside their rows: weights, metrics, and their places in the data."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+
+from msgspec.structs import replace
 
 from gradquorum.core.rounds.records import Contribution, Span, Tally
 
@@ -43,3 +45,19 @@ def _extend(spans: dict[int | str, Span], worker: int | str, start: int, stop: i
     if worker in spans:
         start, stop = min(start, spans[worker][0]), max(stop, spans[worker][1])
     spans[worker] = start, stop
+
+
+def batches_of(contributions: Iterable[Contribution]) -> tuple[int, ...]:
+    """Return the queue's batches of the gradients in these entries."""
+    batches: list[int] = []
+    for contribution in contributions:
+        if contribution.batch is not None:
+            batches.append(contribution.batch)
+        elif contribution.tally is not None:
+            batches += contribution.tally.batches
+    return tuple(batches)
+
+
+def tally_of_sum(contributions: Sequence[Contribution]) -> Tally:
+    """Return the tally of the entry that replaces these entries."""
+    return replace(add_up(contributions), batches=batches_of(contributions))

@@ -6,6 +6,7 @@ wakes the blocked call.
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -22,6 +23,7 @@ from gradquorum.core.system.locks import AnyLock
 
 _SIGNAL_POLL_SECONDS = 0.5
 """The longest time for which the main thread may miss a signal; see `Waiter.wait`."""
+_MIN_WAIT_SECONDS = 0.0005
 
 
 class Handle:
@@ -93,6 +95,14 @@ class QueuedTake(Waiter, eq=False, kw_only=True):
     """The time at which the take was called."""
     times: TakeTimes | None = None
     """The take's timestamps, set when the take ends a step, and otherwise None. Guarded by the state lock."""
+    ends_at: float = math.inf
+    """When a quorum ``"auto"`` may shrink without another call. The waiter must then call `AccumulatorState.serve`."""
+
+    def seconds_to_wait(self, most: float) -> float:
+        """Return how long the waiter may sleep."""
+        if self.ends_at == math.inf:
+            return most
+        return min(most, max(self.ends_at - monotonic(), _MIN_WAIT_SECONDS))
 
     @property
     def decided(self) -> bool:

@@ -192,10 +192,10 @@ class ActorClient(AbstractClient):
     def wait_published(self, step: int, timeout: float | None) -> int:
         return self._wait_published(step, timeout, None)[0]
 
-    def wait_to_begin(self, worker: int | str, step: int, timeout: float | None) -> Start:
+    def wait_to_begin(self, worker: int | str, step: int | None, timeout: float | None) -> Start:
         return self._wait_published(step, timeout, worker)
 
-    def _wait_published(self, step: int, timeout: float | None, worker: int | str | None) -> Start:
+    def _wait_published(self, step: int | None, timeout: float | None, worker: int | str | None) -> Start:
         self.check_open()
         self._report()
         session, left = self._session, timeouts(timeout)

@@ -92,9 +92,9 @@ class Binding:
         return True
 
     def _roll_back(self, step: int, state: AccumulatorState, own_handle: Handle, committed: CommittedState) -> None:
-        """Return to `step` and the tables' positions. Mark the gradients as discarded, so that nobody resends them."""
+        """Return to `step` and the tables' progress. Mark the gradients as discarded, so that nobody resends them."""
         snapshot, serial = state.snapshot(own_handle), state.serial
-        state.roll_back(own_handle, step, self.status.positions)
+        state.roll_back(own_handle, step, self.status.positions, self.status.batches)
         detached = [contribution for taken in snapshot.undelivered for contribution in taken.contributions]
         committed.commit([*detached, *snapshot.log, *snapshot.deferred], serial, None, is_final=True)
         self.first_serial = state.serial

@@ -12,10 +12,12 @@ from collections.abc import Iterable
 from typing import Any
 
 from gradquorum.core.accumulator.core import AccumulatorCore
+from gradquorum.core.rounds.batch_set import NO_BATCHES
 from gradquorum.core.rounds.dedup import NO_MARKS, WINDOW, Marks
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.positions import positions_before
 from gradquorum.core.rounds.records import Contribution, Snapshot
+from gradquorum.core.rounds.tally import batches_of
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.values.receipts import ApplyStatus
 from gradquorum.targets.ray.protocol.messages import RollbackPoint, TakeKey
@@ -70,6 +72,7 @@ class CommittedState:
         """Each worker that has ever joined, and whether it is still active."""
         self._positions: dict[Worker, int] = {} if recorded is None else dict(recorded.positions)
         self._finishes: dict[Worker, int] = {} if recorded is None else dict(recorded.finishes)
+        self._batches = NO_BATCHES if recorded is None else recorded.batches
         self._delivered = deque(() if recorded is None else recorded.delivered, _MAX_DELIVERED)
         self.watermark: dict[int, int] = {} if recorded is None else dict(recorded.watermark)
         """For each incarnation, the serial of the oldest round that was neither delivered nor discarded."""
@@ -179,7 +182,9 @@ class CommittedState:
         self._step = min((taken.step for taken in snapshot.undelivered), default=snapshot.step)
         self._published, self._is_live = snapshot.published_step, snapshot.workers
         detached = [one for taken in snapshot.undelivered for one in taken.contributions]
-        undone = positions_before([*detached, *snapshot.log, *snapshot.deferred])
+        held = [*detached, *snapshot.log, *snapshot.deferred]
+        undone = positions_before(held)
+        self._batches = snapshot.batches.minus(batches_of(held)) if snapshot.batches else NO_BATCHES
         self._positions, self._finishes = snapshot.positions | undone, snapshot.finishes
         for worker in undone:
             if not self._is_live.get(worker):  # It cannot repeat its lost batches, so it will count as dead.
@@ -207,6 +212,7 @@ class CommittedState:
             dict(self.watermark),
             self._positions,
             self._finishes,
+            self._batches,
         )
         return recorded, [delivery for delivery in self._deliveries.values() if not delivery.is_recorded]
 
@@ -227,7 +233,7 @@ class CommittedState:
         """
         nothing: Any = (None,) * num_members
         by_worker = dict(self.marks), dict(self._is_live), self._positions, self._finishes
-        return Snapshot(self._step, self._published, 0, [], 0, nothing, {}, (), [], *by_worker)
+        return Snapshot(self._step, self._published, 0, [], 0, nothing, {}, (), [], *by_worker, self._batches)
 
     def adopt(self, snapshot: Snapshot) -> None:
         """Replace the marks with those of a snapshot that the user has loaded.

@@ -13,7 +13,7 @@ from typing import Any
 from gradquorum.core.accumulator.control import Begin, Discard, LastSequence, Operation, PublishedStep
 from gradquorum.core.errors import GradQuorumError
 from gradquorum.core.rounds.membership import Worker
-from gradquorum.core.rounds.pacing import StepWait
+from gradquorum.core.rounds.pacing import wait_for
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import Deadline
 from gradquorum.targets.ray.coordinator.committed import sequences_in
@@ -46,14 +46,16 @@ class ControlHandler:
         return result if not operation.mutates or await self._recovery.record() else self._recovery.aborted_reply()
 
     async def wait_published(
-        self, handle: Handle, step: int, timeout: float | None, worker: Worker | None
+        self, handle: Handle, step: int | None, timeout: float | None, worker: Worker | None
     ) -> Published | Aborted:
         """Wait until the parameters for `step` are ready. Return the latest step whose parameters are ready.
 
-        With a `worker`, also return if the open round needs that worker again.
+        With a `worker`, also return if the open round needs that worker again. None waits for its next batch.
         """
         recovery, incarnation, deadline = self._recovery, self._recovery.incarnation, Deadline(timeout)
-        wait = None if worker is None else StepWait(recovery.core.state, worker, step, deadline)
+        wait = None if worker is None else wait_for(recovery.core.state, worker, step, deadline)
+        step = step if wait is None else wait.step
+        assert step is not None
         seconds_left = None if wait is None else wait.seconds_left
         recovery.binding.check_not_lost()
         try:

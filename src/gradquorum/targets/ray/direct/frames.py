@@ -36,7 +36,7 @@ COORDINATOR_METHODS: dict[str, object] = {
     "update": tuple[bytes, int, int, int, p.UpdateRequest],
     "norms": tuple[bytes, int, int, int, float],
     "control": tuple[bytes, int, int, str, tuple[int | str | bool | None, ...]],
-    "wait_published": tuple[bytes, int, int, int, float | None, int | str | None],
+    "wait_published": tuple[bytes, int, int, int | None, float | None, int | str | None],
 }
 """The only methods of a coordinator that a connection can call, with the types of their arguments."""
 SHARD_METHODS: dict[str, object] = {

@@ -150,6 +150,7 @@ class Sender:
             None if options.hold is None else pack_hold(options.hold),
             options.position,
             options.metrics,
+            options.batch,
         )
         reply = self._session.exchange(connection, message, outcome_known=False, ahead=True)
         if type(reply) is m.ApplyReply:  # This is the normal reply. It lists the buffers that the server is done with.

@@ -178,9 +178,8 @@ class ServerClient(AbstractClient):
         ]
         workers = tuple(from_worker(worker) for worker in taken.workers)
         positions = {from_worker(worker): position for worker, position in taken.positions} if taken.positions else None
-        return Merged(
-            members, taken.num_gradients, taken.step, workers, taken.left_out, taken.weight, taken.metrics, positions
-        )
+        totals = taken.weight, taken.metrics, positions, taken.batches
+        return Merged(members, taken.num_gradients, taken.step, workers, taken.left_out, *totals)
 
     def submit_take(
         self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]
@@ -303,7 +302,7 @@ class ServerClient(AbstractClient):
     def wait_published(self, step: int, timeout: float | None) -> int:
         return self._call_for_int(m.WaitPublished(self._handle, step, timeout, None))
 
-    def wait_to_begin(self, worker: int | str, step: int, timeout: float | None) -> Start:
+    def wait_to_begin(self, worker: int | str, step: int | None, timeout: float | None) -> Start:
         published, position = self._session.call(m.WaitPublished(self._handle, step, timeout, to_worker(worker))).value
         return published, position
 

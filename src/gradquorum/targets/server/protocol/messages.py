@@ -50,6 +50,7 @@ from msgspec import Meta, Struct
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.rounds.activity import Recording
+from gradquorum.core.rounds.batch_set import BatchSet
 from gradquorum.core.rounds.quorum import LiveQuorum
 from gradquorum.core.rounds.records import Finish, Overview
 
@@ -182,10 +183,11 @@ class Apply(Request, tag=6):
     sequence: Size | None
     weight: float
     timeout: Seconds
-    hold: tuple[Int64, Size, Annotated[float, Meta(ge=0)]] | None
+    hold: tuple[Int64 | None, Size, Annotated[float, Meta(ge=0)]] | None
     """The quota's fields and the seconds of a `Hold`. The reply then waits until the worker may begin its next step."""
     position: Size | None = None
     metrics: dict[str, float] | None = None
+    batch: Size | None = None
 
 
 class Take(Request, tag=7):
@@ -230,7 +232,7 @@ class Control(Request, tag=11):
 
     handle: Size
     name: Annotated[str, Meta(max_length=32)]
-    arguments: Annotated[tuple[Int64 | bool | float | Text | Positions | None, ...], Meta(max_length=8)] = ()
+    arguments: Annotated[tuple[Int64 | bool | float | Text | Positions | BatchSet | None, ...], Meta(max_length=8)] = ()
 
 
 class GetState(Request, tag=12):
@@ -243,7 +245,8 @@ class WaitPublished(Request, tag=14):
     """Wait until the process that runs the optimizer announces that the parameters of a step are ready."""
 
     handle: Size
-    step: Int64
+    step: Int64 | None
+    """None waits for the worker's next batch."""
     timeout: Seconds
     worker: Text | None
     """If set, the wait also ends if the open round needs this worker again, and the result includes its position."""
@@ -331,7 +334,7 @@ class ApplyReply(Reply, tag=35):
     reclaimed: Ids
     """Buffers whose memory the server has released. The client must unmap them."""
     start: tuple[Int64, Size | None] | None = None
-    """After a hold, the step and the position at which the worker may begin, or None if the hold has ended early."""
+    """After a hold, what the worker may begin with, or None if the hold has ended early."""
 
 
 class Taken(Reply, tag=36):
@@ -348,6 +351,7 @@ class Taken(Reply, tag=36):
     weight: float | None = None
     metrics: dict[str, float] | None = None
     positions: Positions = ()
+    batches: BatchSet | None = None
 
 
 class Withdrawn(Reply, tag=37):

@@ -27,7 +27,7 @@ from gradquorum.core.inputs.validation import (
     empty_sparse,
 )
 from gradquorum.core.rounds.membership import Worker
-from gradquorum.core.rounds.pacing import StepWait, step_after
+from gradquorum.core.rounds.pacing import wait_after
 from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.values.receipts import ApplyReceipt
@@ -81,8 +81,7 @@ def hold_reply(server: ServerContext, peer: Peer, message: m.Apply, reply: m.App
     receipt = unpack_receipt(reply.status, reply.step, reply.lag, reply.num_accumulated, reply.first_status)
     with contextlib.suppress(GradQuorumError):  # After a close or a timeout, the client still gets its receipt.
         hosted, handle = peer.session.get(message.handle)
-        step, _ = step_after(hosted.spec, hold.quota, receipt)
-        wait = StepWait(hosted.state, hosted.read_worker(message.worker), step, hold.deadline)
+        wait = wait_after(hosted.spec, hosted.state, hosted.read_worker(message.worker), hold, receipt)
         reply.start = wait_for_step(peer.channel, hosted.state, handle, wait)
     if server.budget.waiting:
         peer.buffers.reclaim()
@@ -133,6 +132,7 @@ def _apply(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt 
         None,
         message.position,
         metrics,
+        message.batch,
     )
     core: AccumulatorCore = hosted.core
     # On the fast path there is nothing to wait for, so it validates and applies in one call.

@@ -9,7 +9,8 @@ from collections.abc import Callable
 from typing import Any
 
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.core.rounds.pacing import StepWait
+from gradquorum.core.inputs.arrays import MAX_INT64
+from gradquorum.core.rounds.pacing import wait_for
 from gradquorum.core.rounds.quorum import LiveQuorum
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.text import from_text, to_text
@@ -58,6 +59,7 @@ def _take(server: ServerContext, peer: Peer, message: m.Take) -> Any:
     if isinstance(message.num_required, LiveQuorum):
         m.check(message.num_required.spare >= 0, "the number of spare gradients must not be negative")
         m.check(message.num_required.fixed is None or message.num_required.fixed > 0, "num_required must be positive")
+        m.check(0 <= (message.num_required.batches or 0) <= MAX_INT64, "batches must be a count")
     else:
         m.check(message.num_required > 0, "num_required must be positive")
     m.check(not (message.exact and hosted.spec.options.compact), "exact=True requires compact=False")
@@ -117,11 +119,13 @@ def _wait_published(server: ServerContext, peer: Peer, message: m.WaitPublished)
     """Wait until the process that runs the optimizer announces that a step's parameters are ready."""
     hosted, handle = peer.session.get(message.handle)
     if message.worker is not None:
-        step_wait = StepWait(hosted.state, hosted.read_worker(message.worker), message.step, Deadline(message.timeout))
+        step_wait = wait_for(hosted.state, hosted.read_worker(message.worker), message.step, Deadline(message.timeout))
         return m.Result(wait_for_step(peer.channel, hosted.state, handle, step_wait))
-    wait = hosted.state.publication.wait
+    wait, step = hosted.state.publication.wait, message.step
+    if step is None:
+        raise InvalidArgumentError("message: expected a step or a worker")
     return m.Result(
-        wait_while_connected(peer.channel, Deadline(message.timeout), lambda part: wait(handle, message.step, part))
+        wait_while_connected(peer.channel, Deadline(message.timeout), lambda part: wait(handle, step, part))
     )
 
 

@@ -108,7 +108,8 @@ class ServerTake:
         """Wait until the take has a round or an error. Return True if the client canceled the take first."""
         while not queued.decided:
             has_message = self._channel.has_read_ahead
-            ready = dict(self._poll.poll(0 if has_message else deadline.left(_LONG_SECONDS) * 1000))
+            seconds = 0 if has_message else queued.seconds_to_wait(deadline.left(_LONG_SECONDS))
+            ready = dict(self._poll.poll(seconds * 1000))
             if self._event in ready:
                 with contextlib.suppress(BlockingIOError):
                     os.eventfd_read(self._event)
@@ -119,6 +120,8 @@ class ServerTake:
                     return True
             elif deadline.passed:
                 expire(hosted.state, queued)
+            else:
+                hosted.state.serve()
         return False
 
     def _reply(self, hosted: HostedAccumulator, merged: Merged) -> tuple[Taken, int | None]:
@@ -133,7 +136,7 @@ class ServerTake:
         workers = tuple(to_worker(worker) for worker in merged.workers)
         taken = Taken(parts, num_bytes, inline, merged.num_gradients, merged.step, workers, merged.left_out)
         if merged.positions is not None:
-            taken.weight, taken.metrics = merged.weight, merged.metrics
+            taken.weight, taken.metrics, taken.batches = merged.weight, merged.metrics, merged.batches
             taken.positions = to_positions(merged.positions.items())
         return taken, descriptor
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from gradquorum.core.errors import DeadlineExceededError
-from gradquorum.core.rounds.pacing import StepWait
+from gradquorum.core.rounds.pacing import Wait
 from gradquorum.core.rounds.records import Start
 from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.core.rounds.waiters import Handle
@@ -51,8 +51,8 @@ def wait_while_connected(channel: Channel, deadline: Deadline, call: Callable[[D
         part.check()
 
 
-def wait_for_step(channel: Channel, state: AccumulatorState, handle: Handle, wait: StepWait) -> Start:
-    """Wait until a client's worker may begin its next step, and return the published step and its position."""
+def wait_for_step(channel: Channel, state: AccumulatorState, handle: Handle, wait: Wait) -> Start:
+    """Wait until a client's worker may begin its next step, and return what it begins with."""
     wait_while_connected(
         channel, wait.deadline, lambda part: state.publication.wait(handle, wait.step, part, wait.seconds_left)
     )
