@@ -114,7 +114,7 @@ def test_pages_show_the_figures_of_the_latest_run():
         BENCHMARKS
     )
     pages = docs.pages(runs)
-    files = [docs.ROOT / path for path in ("README.md", docs.MAIN_PAGE, "docs/targets.md")]
+    files = [docs.ROOT / path for path in ("README.md", docs.MAIN_PAGE, "docs/targets.md", "docs/training.md")]
     files += docs.ROOT.glob("benchmarks/*/README.md")
     assert pages == {file.relative_to(docs.ROOT).as_posix(): file.read_text() for file in files}
 

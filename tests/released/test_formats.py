@@ -3,7 +3,7 @@
 They hold the accumulators of `samples.fill` in three forms: written by `save`, left by an interrupted server with
 ``checkpoint_every=0``, and saved on Ray. The other files of format 1 are in the record of release 0.1.0.
 `save_checkpoint` writes format 3, and `format_3.py` describes the contents of that folder. `format_4.py` does so
-for `Parameters` with `extra` and positions.
+for `Parameters` with `extra` and positions, and `batches.py` for the files with the queue's batches.
 """
 
 import io
@@ -24,7 +24,7 @@ from gradquorum.core.inputs.specs import AbstractSpec, Options
 from gradquorum.ray import Target
 from gradquorum.targets.ray.coordinator.checkpoints import CheckpointFile
 from gradquorum.targets.server.protocol.codec import to_spec
-from tests.released import format_4, rounds_3, samples
+from tests.released import batches, format_4, rounds_3, samples
 from tests.support import unchanged
 
 HERE = Path(__file__).parent
@@ -193,6 +193,43 @@ def test_format_4_folder_tells_whether_it_is_of_the_same_job(tmp_path, own, othe
     with format_4.make(checkpoint=shutil.copytree(FORMATS / "4" / own, tmp_path / "copy")) as params:
         params.load(FORMATS / "4" / other)
         assert params.positions[0] == (0 if (own, other) == ("job", "folder") else 3)
+
+
+def test_format_4_file_has_the_queues_batches():
+    with batches.make() as group:
+        group.load(FORMATS / "4" / "rounds" / "group.safetensors")
+        assert batches.rest_of(group) == [0, 6, 7]
+
+
+def test_format_4_file_has_the_batch_of_each_gradient():
+    with batches.make() as group:
+        group.load(FORMATS / "4" / "rounds" / "group.safetensors")
+        assert group.discard() == 2
+        assert batches.rest_of(group) == [0, 4, 5, 6, 7]
+
+
+@pytest.mark.linux
+def test_format_4_journal_has_the_queues_batches(tmp_path):
+    folder = shutil.copytree(FORMATS / "4" / "rounds" / "server", tmp_path / "rounds")
+    assert (folder / "group.journal").stat().st_size
+    with gq.Server(checkpoint=folder) as server, gq.attach("group", server) as group:
+        assert batches.rest_of(group) == [0, 6, 7]
+
+
+def test_format_5_folder_has_the_queues_batches(tmp_path):
+    group = batches.make(1)
+    with gq.Parameters(group, gq.optim.SGD(1.0)) as params:
+        params.load(shutil.copytree(FORMATS / "5" / "folder", tmp_path / "copy"))
+        assert (params.num_batches, params.export("uses").tolist()) == (3, [0, 1, 1, 1, 0, 0, 0, 0])
+    assert batches.rest_of(group) == [0, 4, 5, 6, 7]
+
+
+def test_state_without_batches_keeps_the_format_that_older_releases_read():
+    with rounds_3.make() as group:
+        rounds_3.fill(group)
+        header = group.state_dict()["header"].tobytes()
+    assert json.loads(header)["version"] == 3
+    assert b"batch" not in header
 
 
 def add_option(monkeypatch, value):

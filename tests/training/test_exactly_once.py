@@ -1,4 +1,4 @@
-"""With `worker.position`, every batch counts exactly once, although workers and chiefs are killed."""
+"""With the queue or with `worker.position`, every batch counts exactly once, although workers and chiefs are killed."""
 
 import multiprocessing
 import signal
@@ -8,7 +8,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.ray import Target
 from tests.interpreters import run_python
-from tests.training import exactly_once
+from tests.training import exactly_once, queue_job
 
 SEEDS = [
     pytest.param(1, marks=pytest.mark.slow),
@@ -16,18 +16,51 @@ SEEDS = [
 ]
 
 
+def run_chief(lead, folder, seed, num_rounds):
+    chief = multiprocessing.get_context("spawn").Process(target=lead, args=(folder, seed, num_rounds))
+    chief.start()
+    try:
+        chief.join(120)
+        assert chief.exitcode == (0 if num_rounds is None else -signal.SIGKILL)
+    finally:
+        chief.kill()
+
+
+def run_chiefs_on_ray(job, folder, seed):
+    import ray
+
+    lead = ray.remote(num_cpus=0, max_retries=0)(job.lead)
+    for own_seed, num_rounds in exactly_once.lives(seed):
+        call = lead.remote(Target(2), job.start_task, str(folder), own_seed, num_rounds)
+        if num_rounds is None:
+            ray.get(call, timeout=120)
+        else:
+            with pytest.raises(ray.exceptions.WorkerCrashedError):
+                ray.get(call, timeout=120)
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("lead", [queue_job.lead_threads, queue_job.lead_processes])
+def test_every_batch_of_the_queue_counts_once_on_one_machine(tmp_path, lead, seed):
+    for own_seed, num_rounds in exactly_once.lives(seed):
+        run_chief(lead, tmp_path, own_seed, num_rounds)
+    assert exactly_once.counts(tmp_path) == [1] * queue_job.NUM_BATCHES
+
+
+@pytest.mark.ray
+@pytest.mark.parametrize("seed", SEEDS)
+def test_every_batch_of_the_queue_counts_once_on_ray(ray_cluster, tmp_path, seed):
+    run_chiefs_on_ray(queue_job, tmp_path, seed)
+    assert exactly_once.counts(tmp_path) == [1] * queue_job.NUM_BATCHES
+
+
 @pytest.mark.linux
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("lead", [exactly_once.lead_threads, exactly_once.lead_processes])
 def test_every_batch_counts_once_on_one_machine(tmp_path, lead, seed):
     for own_seed, num_rounds in exactly_once.lives(seed):
-        chief = multiprocessing.get_context("spawn").Process(target=lead, args=(tmp_path, own_seed, num_rounds))
-        chief.start()
-        try:
-            chief.join(120)
-            assert chief.exitcode == (0 if num_rounds is None else -signal.SIGKILL)
-        finally:
-            chief.kill()
+        run_chief(lead, tmp_path, own_seed, num_rounds)
         assert "positions of 4 workers" in exactly_once.resume_on_fewer_workers(tmp_path)
     assert exactly_once.counts(tmp_path) == exactly_once.EXPECTED
 
@@ -62,14 +95,5 @@ def test_every_batch_counts_once_if_the_chief_is_killed_before_a_save_is_due(tmp
 @pytest.mark.ray
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_batch_counts_once_on_ray(ray_cluster, tmp_path, seed):
-    import ray
-
-    lead = ray.remote(num_cpus=0, max_retries=0)(exactly_once.lead)
-    for own_seed, num_rounds in exactly_once.lives(seed):
-        call = lead.remote(Target(2), exactly_once.start_task, str(tmp_path), own_seed, num_rounds)
-        if num_rounds is None:
-            ray.get(call, timeout=120)
-        else:
-            with pytest.raises(ray.exceptions.WorkerCrashedError):
-                ray.get(call, timeout=120)
+    run_chiefs_on_ray(exactly_once, tmp_path, seed)
     assert exactly_once.counts(tmp_path) == exactly_once.EXPECTED

@@ -51,11 +51,32 @@ def test_backup_workers_example_learns(tmp_path):
     assert (done.returncode, done.stdout, done.stderr) == (0, "200 rounds\n", "")
 
 
+@pytest.mark.linux
+def test_epochs_example_trains_each_batch_once_in_each_epoch_and_resumes(tmp_path):
+    (tmp_path / "short.py").write_text(block("epochs").replace("range(5)", "range(2)"))
+    (tmp_path / "whole.py").write_text(block("epochs"))
+    outputs = [run_python(program, cwd=tmp_path).stdout for program in ("short.py", "whole.py", "whole.py")]
+    assert outputs == ["2.0 2.0\n", "5.0 5.0\n", "5.0 5.0\n"]
+
+
+def test_documented_worker_trains_its_fixed_shard_in_each_epoch(make, run_thread):
+    group = make.group({"uses": gq.SparseSpec("float32", (5, 1))}, expected_workers=2, max_per_worker=1)
+    params = gq.Parameters(group, gq.optim.SGD(1.0))
+    with params, gq.SyncReplicas(group, "all", num_workers=2, update=params) as sync:
+        for epoch in range(2):
+            names = {"sync": sync, "epoch": epoch, "gradient_of": lambda row: {"uses": ([row], [[-1.0]])}}
+            for index, shard in enumerate([[0, 1, 2], [3, 4]]):
+                run_thread(exec, block("fixed-shards"), names | {"index": index, "shard": shard})
+            sync.run(timeout=TIMEOUT)
+        assert params.export("uses").ravel().tolist() == [2] * 5
+
+
 @pytest.mark.long
 @pytest.mark.linux
-def test_epochs_example_trains_each_batch_once_in_each_epoch_although_workers_crash(tmp_path):
+def test_recipe_of_0_14_trains_each_batch_once_in_each_epoch_although_workers_crash(tmp_path):
+    recipe = (Path(__file__).parents[1] / "released" / "epochs_recipe.py").read_text()
     crash = "if worker.position == 7:\n                print(end='crash ', flush=True)"
-    (tmp_path / "program.py").write_text(block("epochs").replace("if random.random() < 0.02:", crash))
+    (tmp_path / "program.py").write_text(recipe.replace("if random.random() < 0.02:", crash))
     outputs = [run_python("program.py", cwd=tmp_path).stdout for _ in range(2)]
     assert (outputs[0].count("crash") >= 3, outputs[0].endswith(" 2.0 2.0\n"), outputs[1]) == (True, True, "2.0 2.0\n")
 

@@ -7,6 +7,7 @@ import signal
 import pytest
 
 import gradquorum as gq
+from gradquorum.core.rounds.records import Finish
 from gradquorum.ray import Target
 from gradquorum.targets.ray.client import session, take
 from tests.contract.test_epochs import awaited_in, dead_in
@@ -84,7 +85,7 @@ def test_worker_that_dies_while_the_coordinator_is_down_leaves(ray_cluster, name
         assert sync.group.num_workers == 2
         look_into(coordinator, lambda self: setattr(self.recovery, "_reconnected_by", 0.0))
         wait_until(lambda: sync.group.num_workers == 1)
-        sync.group._client.leave(0, 0)
+        sync.group._client.leave(0, Finish())
         with pytest.raises(gq.UnavailableError, match="these have died: 1 has not reconnected"):
             sync.run(None, timeout=TIMEOUT)
 
