@@ -227,7 +227,7 @@ class AuthenticationError(UnavailableError):
 
 
 class NoAnswerError(UnavailableError):
-    """The coordinator on Ray is alive, but does not answer."""
+    """An actor on Ray is alive, but does not answer."""
 
 
 class NoTablesError(UnavailableError):

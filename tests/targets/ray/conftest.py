@@ -1,8 +1,10 @@
+import contextlib
 import itertools
 
 import pytest
 
 import gradquorum as gq
+from gradquorum.targets.ray.client import calls, take
 
 _numbers = itertools.count()
 
@@ -33,6 +35,22 @@ def actors(ray_cluster):
     yield find
     for acc in opened:
         acc.close(for_all=True)
+
+
+@pytest.fixture
+def impatient(monkeypatch):
+    """Return a context manager in which an actor has one second to answer. It yields its `monkeypatch`."""
+
+    @contextlib.contextmanager
+    def patched():
+        with monkeypatch.context() as patch:
+            for module in calls, take:
+                patch.setattr(module, "HEARTBEAT_SECONDS", 0.1)
+            patch.setattr(calls, "ANSWER_SECONDS", 1.0)
+            patch.setattr(take.Taker._give_back, "__defaults__", (0.1,))
+            yield patch
+
+    return patched
 
 
 @pytest.fixture

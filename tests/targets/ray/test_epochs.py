@@ -9,10 +9,10 @@ import pytest
 import gradquorum as gq
 from gradquorum.core.rounds.records import Finish
 from gradquorum.ray import Target
-from gradquorum.targets.ray.client import session, take
 from tests.contract.test_epochs import awaited_in, dead_in
 from tests.replicas import apply_and_leave, begin_and_apply, ignore
 from tests.support import TIMEOUT, look_into, wait_for_waiters, wait_until
+from tests.targets.ray.support import stopped
 from tests.targets.ray.test_failures import strike  # noqa: F401
 
 # ruff: noqa: F811
@@ -50,18 +50,6 @@ def test_durable_epoch_ends_although_an_actor_dies_after_its_workers_have_finish
         strike(sync.group)
         assert sync.run(None, timeout=TIMEOUT) == 1
         assert awaited_in(sync) == (0, 1)
-
-
-@contextlib.contextmanager
-def stopped(coordinator):
-    """Stop a coordinator's process, and yield its id."""
-    process = look_into(coordinator, lambda self: __import__("os").getpid())
-    os.kill(process, signal.SIGSTOP)
-    try:
-        yield process
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(process, signal.SIGCONT)
 
 
 @pytest.mark.parametrize("is_durable", [False, pytest.param(True, marks=pytest.mark.soak)])
@@ -104,22 +92,13 @@ def test_position_of_another_number_of_workers_stays_unreadable_after_a_restart(
             _ = group.worker(0).position
 
 
-@pytest.fixture
-def impatient(monkeypatch):
-    for module in session, take:
-        monkeypatch.setattr(module, "HEARTBEAT_SECONDS", 0.1)
-    monkeypatch.setattr(session, "ANSWER_SECONDS", 1.0)
-    monkeypatch.setattr(take.Taker._give_back, "__defaults__", (0.1,))
-
-
 def test_calls_raise_while_the_coordinator_is_stopped_and_lose_nothing(make, actors, impatient):
     acc = make()
     acc.apply_grad([3], [[1.0]])
-    with stopped(actors(acc)[0]):
+    with stopped(actors(acc)[0]), impatient():
         for call in lambda: acc.take_grad(1, timeout=0.1), acc.num_accumulated, lambda: acc.take_grad(1):
             with pytest.raises(gq.UnavailableError, match="has not answered for 1 s"):
                 call()
-    session.ANSWER_SECONDS = TIMEOUT
     assert acc.take_grad(1, timeout=TIMEOUT).indices.tolist() == [3]
 
 

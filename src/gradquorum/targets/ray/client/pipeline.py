@@ -5,14 +5,13 @@ After a rollback, the gradients of a batch that have no answer are resent one by
 
 from __future__ import annotations
 
-import contextlib
 import threading
 from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from gradquorum.core.accumulator.control import Operation
-from gradquorum.core.errors import ClosedError, GradQuorumError, UnavailableError
+from gradquorum.core.errors import ClosedError, GradQuorumError, NoAnswerError, UnavailableError
 from gradquorum.core.inputs.plain import PlainGradient
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.records import ApplyOptions
@@ -106,10 +105,14 @@ class SubmittingClient:
     def _send(self, taken: list[_Submitted]) -> None:
         """Send a batch, and resolve its futures. A gradient that got no reply is retried separately."""
         seen, call = self._session.incarnation, None
-        with contextlib.suppress(Exception):  # Each gradient then gets its own error.
-            call = self._sender.send_together(seen, [one.prepared for one in taken])
         answers: list[Answer] | None = None
         unsaved: UnavailableError | None = None
+        try:
+            call = self._sender.send_together(seen, [one.prepared for one in taken])
+        except NoAnswerError as error:
+            unsaved = error
+        except Exception:  # Each gradient then gets its own error.
+            pass
         if call is not None:
             try:
                 reply = self._session.get(call)
@@ -126,8 +129,8 @@ class SubmittingClient:
             options = one.prepared.options
             try:
                 # The coordinator detects duplicates by their sequence numbers. A gradient without one must not be
-                # resent if it may have been accepted.
-                if unsaved is not None and options.sequence is None:
+                # resent if it may have been accepted. Resending to a silent actor would only repeat the wait.
+                if unsaved is not None and (options.sequence is None or isinstance(unsaved, NoAnswerError)):
                     raise unsaved
                 if answers is None and options.sequence is None and call is not None:
                     self._session.resume(seen)
