@@ -15,7 +15,7 @@ from tests.support import TEXT
 
 pytestmark = pytest.mark.slow
 
-SETTINGS = Settings(workers=3, required=3, dim=8, batch_size=128)
+SETTINGS = Settings(workers=3, required="all", dim=8, batch_size=128)
 
 
 @pytest.fixture(scope="module")
@@ -27,8 +27,9 @@ def test_training_with_processes_is_bitwise_identical_to_threads(examples, serve
     trained = []
     for where in (None, server):
         training = Training(examples, SETTINGS, where)
-        progress = training.run(num_pairs=20 * 128)
-        assert (progress.pairs, progress.stale) == (128 * progress.accepted, 0)
+        assert len(training.run(1)) == 1
+        stats = training.group.stats()
+        assert (stats.accepted, stats.stale) == (examples.batches_per_epoch(128, 3), 0)
         trained.append(training._params.lookup({"input": None, "output": None}))
     np.testing.assert_array_equal(trained[0]["input"], trained[1]["input"])
     np.testing.assert_array_equal(trained[0]["output"], trained[1]["output"])
@@ -44,35 +45,40 @@ def test_dead_worker_or_ctrl_c_ends_training_and_leaves_no_process(examples, ser
             os.kill(seen[1][0] if number == signal.SIGKILL else os.getpid(), number)
 
     with pytest.raises(error):
-        Training(examples, SETTINGS, server).run(num_pairs=10**9, on_step=strike)
+        Training(examples, SETTINGS, server).run(10**9, on_step=strike)
     template, workers = seen
     assert (len(workers), living(template)) == (3, [])
 
 
 def test_training_with_processes_counts_stale_gradients(examples, server):
-    def stop_at_the_first(progress):
-        if progress.stale:
+    def stop_at_the_first(_):
+        if stale := training.group.stats().stale:
+            seen.append(stale)
             training.group.close(for_all=True)
 
     training = Training(examples, Settings(workers=2, required=1, dim=8, batch_size=128, straggler=0.01), server)
-    assert training.run(seconds=30, on_step=stop_at_the_first).stale > 0
+    seen = []
+    training.run(10**9, seconds=30, on_step=stop_at_the_first)
+    assert seen
 
 
 def test_training_with_processes_ends_on_time_despite_a_sleeping_worker(examples, server):
     settings = Settings(workers=2, required=2, dim=8, batch_size=128, straggler=60.0)
-    assert Training(examples, settings, server).run(seconds=0.5).steps == 0
+    seen = []
+    assert Training(examples, settings, server).run(1, seconds=0.5, on_step=seen.append) == []
+    assert seen == []
 
 
 def test_demo_with_processes_prints_progress_and_the_comparison(tmp_path, capsys):
     path = tmp_path / "text.txt"
     path.write_text(TEXT)
-    arguments = ["--dim", "8", "--epochs", "1", "--straggler", "1", "--compare", "1"]
+    arguments = ["--dim", "8", "--epochs", "1", "--straggler", "1", "--compare", "60"]
     assert main(["demo", "--text", str(path), "--processes", "2", *arguments]) == 0
     out, err = capsys.readouterr()
     assert err == ""
-    assert "\n2 worker processes, one of which sleeps 1 ms before each gradient; quorum 1; epochs 1; " in out
-    assert "100%  loss " in out
-    assert "2 of 2" in out
+    assert "\n2 worker processes, one of which sleeps 1 ms before each gradient; quorum auto; epochs 1; " in out
+    assert "100%  epoch 1.0  loss " in out
+    assert "\nspeedup " in out
     assert out.splitlines()[-1].startswith("gradquorum demo: succeeded in ")
 
 

@@ -1,6 +1,7 @@
 """`gradquorum demo --ray`: the word vectors, trained by actors."""
 
 import contextlib
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -15,22 +16,19 @@ from tests.targets.ray import paths
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
-SETTINGS = Settings(workers=3, required=3, dim=8, batch_size=128)
+SETTINGS = Settings(workers=3, required="all", dim=8, batch_size=128)
 
 
 @pytest.mark.parametrize("direct", [True, False], ids=["direct", "through Ray"])
 def test_training_with_actors_is_bitwise_identical_to_threads(ray_cluster, tmp_path, direct):
     examples = Examples.from_corpus(Corpus.from_text(TEXT), seed=0)
+    examples = replace(examples, pairs=examples.pairs[: 10 * 128])
     trained = []
-
-    def save_report(progress):
-        if progress.pairs >= 10 * 128:  # The command also saves its report at the last step.
-            training.group.save_report(tmp_path / f"{where}.html")
-
     for where in (None, "ray"):
         with paths.only(direct=direct), Training(examples, SETTINGS, where) as training:
-            progress = training.run(num_pairs=10 * 128, on_step=save_report)
-            assert (progress.pairs, progress.stale) == (128 * progress.accepted, 0)
+            assert len(training.run(1)) == 1
+            assert training.group.stats().accepted == 10
+            training.group.save_report(tmp_path / f"{where}.html")
             trained.append(training._params.lookup({"input": None, "output": None}))
     np.testing.assert_array_equal(trained[0]["input"], trained[1]["input"])
     np.testing.assert_array_equal(trained[0]["output"], trained[1]["output"])

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import re
 import threading
-from itertools import islice
+from dataclasses import replace
 
 import numpy as np
 import pytest
 
 from gradquorum.api.workers import GroupWorker
+from gradquorum.cli import main
 from gradquorum.cli.demo import model
 from gradquorum.cli.demo.corpus import Corpus, TextError, python_documentation
 from gradquorum.cli.demo.model import Batch, NegativeSampler, WordVectors
@@ -85,12 +87,15 @@ def test_negative_samples_follow_the_smoothed_word_counts():
     np.testing.assert_array_equal(batch.targets[:, 0], 0)
 
 
-def test_batches_are_full_and_repeat_no_pair_within_an_epoch():
-    pairs = np.stack([np.arange(10), np.arange(10)], 1)
-    batches = NegativeSampler(np.ones(10, np.int64)).batches(pairs, 4, np.random.default_rng(0))
-    first, second, third = (batch.centers for batch in islice(batches, 3))
-    assert len(set(first) | set(second)) == 8
-    assert len(third) == 4
+def test_each_epoch_shuffles_all_pairs_into_batches(examples):
+    numbered = replace(examples, pairs=np.stack([np.arange(10), np.arange(10)], 1))
+    per_epoch = numbered.batches_per_epoch(4, workers=2)
+    batches = [numbered.batch(number, per_epoch, seed=0).centers for number in range(6)]
+    assert [len(batch) for batch in batches] == [4, 3, 3, 4, 3, 3]
+    first, second = np.concatenate(batches[:3]), np.concatenate(batches[3:])
+    assert sorted(first) == sorted(second) == list(range(10))
+    assert list(first) != list(second)
+    assert numbered.batches_per_epoch(4, workers=5) == 5
 
 
 def test_corpus_numbers_words_by_frequency():
@@ -162,10 +167,10 @@ def no_thread_is_left():
 
 
 def settings(**changes) -> Settings:
-    return Settings(**{"workers": 3, "required": 2, "dim": 8, "batch_size": 128, **changes})
+    return Settings(**{"workers": 3, "required": "auto", "dim": 8, "batch_size": 128, **changes})
 
 
-@pytest.mark.parametrize("required", [1, 3])
+@pytest.mark.parametrize("required", [1, 3, "auto"])
 def test_training_raises_the_error_of_a_failed_worker(examples, monkeypatch, required):
     calls = iter(range(1000))
     gradients = model.gradients
@@ -177,7 +182,7 @@ def test_training_raises_the_error_of_a_failed_worker(examples, monkeypatch, req
 
     monkeypatch.setattr(model, "gradients", fail_at_tenth)
     with pytest.raises(ZeroDivisionError, match="the tenth"):
-        Training(examples, settings(required=required)).run(seconds=60)
+        Training(examples, settings(required=required)).run(1000, seconds=60)
 
 
 def test_training_stops_the_workers_when_the_chief_fails(examples):
@@ -185,51 +190,61 @@ def test_training_stops_the_workers_when_the_chief_fails(examples):
         raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
-        Training(examples, settings(straggler=60)).run(on_step=fail)
+        Training(examples, settings(straggler=60)).run(1, on_step=fail)
 
 
 def test_training_stops_at_its_time_limit_even_without_a_step(examples):
-    progress = Training(examples, settings(required=3, straggler=60)).run(seconds=0.1)
-    assert (progress.steps, progress.accepted, progress.stale_share) == (0, 0, 0)
+    seen = []
+    assert Training(examples, settings(required=3, straggler=60)).run(1, seconds=0.1, on_step=seen.append) == []
+    assert seen == []
 
 
-def test_training_counts_every_gradient(examples):
-    training, seen = Training(examples, settings()), []
-    progress = training.run(num_pairs=20 * 128, on_step=lambda now: seen.append(now.pairs))
-    assert len(seen) == progress.steps
-    assert progress.accepted >= 2 * progress.steps
-    assert progress.pairs == 128 * progress.accepted == seen[-1] >= 20 * 128
-    assert 0 <= progress.stale_share < 1
+def test_training_omits_an_epoch_that_was_cut_short(examples):
+    def stop_in_the_second(done):
+        if done > 1:
+            training.group.close(for_all=True)
+
+    training = Training(examples, settings())
+    assert len(training.run(2, on_step=stop_in_the_second)) == 1
+
+
+@pytest.mark.parametrize("required", [2, "auto"])
+def test_training_counts_every_gradient(examples, required):
+    training, seen = Training(examples, settings(required=required)), []
+    assert len(training.run(2, on_step=seen.append)) == 2
+    stats = training.group.stats()
+    assert (len(seen), seen[-1]) == (stats.num_takes, 2)
+    assert stats.accepted == 2 * examples.batches_per_epoch(128, 3)
 
 
 def test_training_lowers_the_held_out_loss(examples):
     training = Training(examples, settings())
     before = training.held_out_loss()
-    training.run(num_pairs=3 * len(examples.pairs))
-    assert training.held_out_loss() < before - 0.1
+    assert training.run(3)[-1].loss == training.held_out_loss() < before - 0.1
 
 
 def test_full_quorum_training_is_bitwise_identical_for_any_arrival_order(examples, monkeypatch):
     tables, apply = [], GroupWorker.apply
+    seven_steps = replace(examples, pairs=examples.pairs[: 21 * 128])
 
     def apply_in_turn(worker, gradients, **options):
-        # The seventh step is the last, so some workers may not apply a gradient after it.
-        wait_until(lambda: len(arrivals) >= 21 or training.group.num_accumulated() == order.index(worker.name))
+        wait_until(lambda: training.group.num_accumulated() == order.index(worker.name))
         arrivals.append(worker.name)
         return apply(worker, gradients, **options)
 
     monkeypatch.setattr(GroupWorker, "apply", apply_in_turn)
     for order in ([0, 1, 2], [2, 1, 0]):
-        training, arrivals = Training(examples, settings(required=3)), []
-        training.run(num_pairs=20 * 128)
-        assert arrivals[:21] == 7 * order
+        training, arrivals = Training(seven_steps, settings(required="all")), []
+        training.run(1)
+        assert arrivals == 7 * order
         tables.append(training.vectors.input)
     np.testing.assert_array_equal(*tables)
 
 
-def test_training_counts_the_stale_gradient_of_a_slow_worker(examples, monkeypatch):
-    asleep, woken = threading.Event(), threading.Event()
-    gradients, straggle = model.gradients, Worker._straggle
+def test_demo_trains_every_pair_of_its_text_in_every_epoch_despite_a_stale_worker(monkeypatch, capsys):
+    asleep, woken, stale = threading.Event(), threading.Event(), threading.Event()
+    gradients, straggle, apply = model.gradients, Worker._straggle, GroupWorker.apply
+    own, trained = threading.local(), []
 
     def sleep_until_woken(worker):
         if woken.is_set():
@@ -240,15 +255,26 @@ def test_training_counts_the_stale_gradient_of_a_slow_worker(examples, monkeypat
 
     def compute_once_it_sleeps(batch, rows):
         assert asleep.wait(TIMEOUT)
+        own.pairs = np.stack([batch.centers, batch.targets[:, 0]], 1)
         return gradients(batch, rows)
 
-    def wake_after_three_steps(progress):
-        if progress.steps == 3:
+    def apply_and_record(worker, gradients, **options):
+        if worker.step >= 3 and worker.name != 3:
             woken.set()
-            wait_until(lambda: training.group.stats().stale, "a stale gradient")
+            assert stale.wait(TIMEOUT)
+        receipt = apply(worker, gradients, **{**options, "wait": worker.name != 3})
+        if receipt:
+            trained.append((worker.step, own.pairs))
+        elif worker.name == 3:
+            stale.set()
+        return receipt
 
     monkeypatch.setattr(Worker, "_straggle", sleep_until_woken)
     monkeypatch.setattr(model, "gradients", compute_once_it_sleeps)
-    training = Training(examples, settings(straggler=3600))
-    progress = training.run(num_pairs=20 * 128, on_step=wake_after_three_steps)
-    assert progress.steps > progress.stale == 1
+    monkeypatch.setattr(GroupWorker, "apply", apply_and_record)
+    assert main(["demo", "--dim", "2", "--epochs", "2", "--straggler", "60000", "--compare", "0"]) == 0
+    assert re.search(r"^100%  epoch 2\.0 .* [1-9]\d* late gradients$", capsys.readouterr().out, re.MULTILINE)
+    expected = Examples.from_corpus(Corpus.from_text(python_documentation()), seed=0).pairs
+    in_order = np.concatenate([pairs for _, pairs in sorted(trained, key=lambda entry: entry[0])])
+    for epoch in np.split(in_order, 2):
+        np.testing.assert_array_equal(epoch[np.lexsort(epoch.T)], expected[np.lexsort(expected.T)])

@@ -6,7 +6,7 @@ embedding layer: one row per lookup, in lookup order, with an id repeated as oft
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 import numpy as np
@@ -49,13 +49,6 @@ class NegativeSampler:
         uniform = rng.random((len(pairs), self._num_negatives)) * self._cumulative[-1]
         negatives = np.searchsorted(self._cumulative, uniform, side="right")
         return Batch(pairs[:, 0], np.concatenate([pairs[:, 1:], negatives], axis=1))
-
-    def batches(self, pairs: Ids, size: int, rng: np.random.Generator) -> Iterator[Batch]:
-        """Yield full batches of `pairs` forever, reshuffling the pairs for each epoch."""
-        while True:
-            order = rng.permutation(len(pairs))
-            for start in range(0, len(pairs) - size + 1, size):
-                yield self.batch(pairs[order[start : start + size]], rng)
 
 
 def loss(rows: Rows) -> float:

@@ -1,4 +1,4 @@
-"""The demo's output: progress, nearest words, and a table that compares quorum sizes. No terminal is required."""
+"""The demo's output: progress, nearest words, and a comparison of two quorums. No terminal is required."""
 
 from __future__ import annotations
 
@@ -8,14 +8,11 @@ from contextlib import contextmanager
 from rich.console import Console
 from rich.progress import BarColumn, TaskProgressColumn, TextColumn
 from rich.progress import Progress as Bar
-from rich.table import Table
 
-from gradquorum.cli.demo.training import Progress, Training
+from gradquorum.cli.demo.training import Epoch, Training
 from gradquorum.cli.output import escaped
 
-NUM_LINES = 10  # The number of progress lines if there is no terminal.
-
-ReportStep = Callable[[Progress], None]
+NUM_LINES = 6  # The number of progress lines if there is no terminal.
 
 
 class Report:
@@ -29,26 +26,23 @@ class Report:
         self.console.print(escaped(text), markup=False)
 
     @contextmanager
-    def training(self, training: Training, num_pairs: int) -> Iterator[ReportStep]:
+    def training(self, training: Training, epochs: int) -> Iterator[Callable[[float], None]]:
         """Show a progress bar, or plain lines, while `training` runs. Yield the callback to call after each step."""
         on_terminal = self.console.is_terminal
         parts = 100 if on_terminal else NUM_LINES  # The loss is measured and shown this many times.
         shown = -1
         columns = [BarColumn(16), TaskProgressColumn(), TextColumn("{task.description}")]
         with Bar(*columns, console=self.console, disable=not on_terminal) as bar:
-            task = bar.add_task("starting", total=num_pairs)
+            task = bar.add_task("starting", total=epochs)
 
-            def on_step(progress: Progress) -> None:
+            def on_step(done: float) -> None:
                 nonlocal shown
-                part = min(progress.pairs * parts // num_pairs, parts)
+                part = int(done * parts / epochs)
                 if part == shown:
                     return
-                shown = part
-                text = (
-                    f"loss {training.held_out_loss():.3f}  {progress.words / progress.seconds:,.0f} words/s  "
-                    f"{progress.accepted} accepted  {progress.stale} stale"
-                )
-                bar.update(task, completed=progress.pairs, description=text)
+                shown, stale = part, training.group.stats().stale
+                text = f"epoch {done:.1f}  loss {training.held_out_loss():.3f}  {stale} late gradients"
+                bar.update(task, completed=done, description=text)
                 if not on_terminal:
                     self.line(f"{100 * shown // parts:3d}%  {text}")
 
@@ -61,17 +55,11 @@ class Report:
         for word, others in neighbors.items():
             self.line(f"  {word:>{width}}  {', '.join(others)}")
 
-    def comparison(self, title: str, rows: Sequence[tuple[str, Progress, float]]) -> None:
-        """Print a table with each quorum's step rate, fraction of stale gradients and final loss."""
-        table = Table(title=title, title_justify="left", title_style="")
-        table.add_column("quorum")
-        for heading in ("steps/s", "stale share", "loss"):
-            table.add_column(heading, justify="right")
-        for quorum, progress, loss in rows:
-            steps_per_second = progress.steps / progress.seconds
-            table.add_row(quorum, f"{steps_per_second:.1f}", f"{progress.stale_share:.0%}", f"{loss:.3f}")
-        self.console.print(table)
+    def comparison(self, quorum: int | str, waiting: Epoch, other: Epoch, epochs: int, num_pairs: int) -> None:
+        """Print the time and the loss after the same `epochs`, when waiting for all workers and with `quorum`."""
+        self.line(f"  {'quorum':<6}  epochs  seconds   loss")
+        for name, end in (("all", waiting), (quorum, other)):
+            self.line(f"  {name:<6}  {epochs:6}  {end.seconds:7.2f}  {end.loss:.3f}")
         self.line(
-            "The smaller quorum does not wait for the slowest workers, and drops their late gradients as stale: it "
-            "pays off if it reaches a lower loss in the same time."
+            f"speedup {waiting.seconds / other.seconds:.1f}; in each epoch, both trained all {num_pairs:,} pairs once"
         )

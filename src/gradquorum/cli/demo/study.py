@@ -7,6 +7,7 @@ real.
 
 from __future__ import annotations
 
+import itertools
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -197,9 +198,9 @@ class Trial:
     def _tasks(self, index: int) -> Iterator[tuple[Batch, float]]:
         """Yield a worker's batches with their delays. Both are the same in every regime."""
         settings = self._settings
-        part = self._examples.pairs[index :: settings.workers]
-        size = min(settings.batch_size, len(part))
-        batches = self._examples.sampler.batches(part, size, np.random.default_rng([self._seed, index]))
+        per_epoch = self._examples.batches_per_epoch(settings.batch_size, settings.workers)
+        numbers = itertools.count(index, settings.workers)
+        batches = (self._examples.batch(number, per_epoch, self._seed) for number in numbers)
         return zip(batches, self._stragglers.delays(self._seed, index), strict=False)
 
     def _account(self, index: int, lag: int, *, used: bool) -> None:

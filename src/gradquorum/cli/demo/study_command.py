@@ -12,6 +12,7 @@ from gradquorum.cli.demo.study import Curve, StudySettings, run_study
 from gradquorum.cli.demo.study_report import plot, show, write_json
 from gradquorum.cli.demo.training import Examples, Settings
 
+STUDY_SECONDS = 5  # The default of --compare in a study.
 STUDY_STRAGGLER = 200  # The default of --straggler in a study: the extra delay of a slow gradient, in milliseconds.
 
 
@@ -29,9 +30,14 @@ def check_study(settings: Settings, folder: Path, num_seeds: int, seconds: int) 
     straggler = settings.straggler
     if click.get_current_context().get_parameter_source("straggler") is ParameterSource.DEFAULT:
         straggler = STUDY_STRAGGLER / 1000
+    if click.get_current_context().get_parameter_source("compare") is ParameterSource.DEFAULT:
+        seconds = STUDY_SECONDS
+    required = settings.workers - 1
+    if isinstance(settings.required, int):
+        required = min(settings.required, required)
     return StudySettings(
         workers=settings.workers,
-        required=min(settings.required, settings.workers - 1),
+        required=required,
         seconds=seconds,
         straggler=straggler,
         dim=settings.dim,

@@ -6,10 +6,12 @@ Read this part of the demo first: `Worker` has all the code of a worker, and `Tr
 from __future__ import annotations
 
 import contextlib
+import functools
+import math
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, replace
-from typing import Any, Literal, Self
+from dataclasses import dataclass
+from typing import Any, Literal, NamedTuple, Self
 
 import numpy as np
 
@@ -30,17 +32,17 @@ class Settings:
 
     Attributes:
         workers: the number of threads or processes that compute gradients.
-        required: the quorum, which is the number of gradients that a step waits for.
+        required: the quorum, as in `gq.SyncReplicas`: a number of gradients, "auto" or "all".
         straggler: how long the last worker sleeps before each gradient, in seconds.
         dim: the size of a word vector.
         seed: the seed for all random numbers.
         engine: "native" computes the means in C++, and "reference" in NumPy. None picks the fastest available.
-        batch_size: the number of pairs per gradient. It is reduced for a short text.
+        batch_size: the maximum number of pairs per gradient.
         learning_rate: the learning rate of Adagrad.
     """
 
     workers: int
-    required: int
+    required: int | str
     straggler: float = 0.0
     dim: int = 64
     seed: int = 0
@@ -65,11 +67,6 @@ class Examples:
     sampler: NegativeSampler
     held_out: Batch
 
-    @property
-    def words_per_pair(self) -> float:
-        """The number of words of text per training pair."""
-        return len(self.corpus.ids) / len(self.pairs)
-
     @classmethod
     def from_corpus(cls, corpus: Corpus, seed: int) -> Examples:
         """Sample pairs from the text, and hold some of them out."""
@@ -79,22 +76,27 @@ class Examples:
         num_held_out = min(MAX_HELD_OUT, len(pairs) // 10)
         return cls(corpus, pairs[num_held_out:], sampler, sampler.batch(pairs[:num_held_out], rng))
 
+    def batches_per_epoch(self, batch_size: int, workers: int) -> int:
+        """Return how many batches hold all pairs. Even a short text has one for each worker."""
+        return max(math.ceil(len(self.pairs) / batch_size), workers)
 
-@dataclass(frozen=True)
-class Progress:
-    """The progress of a training run."""
+    def batch(self, number: int, per_epoch: int, seed: int) -> Batch:
+        """Return a batch, which is the same for any worker. Each epoch shuffles all pairs into `per_epoch` batches."""
+        epoch, index = divmod(number, per_epoch)
+        pairs = self.pairs[_shuffled(len(self.pairs), epoch, seed)[index::per_epoch]]
+        return self.sampler.batch(pairs, np.random.default_rng([seed, number, 3]))
 
-    steps: int = 0
-    pairs: int = 0
-    words: float = 0.0  # The words of text processed, estimated from the number of pairs.
-    accepted: int = 0  # The gradients that arrived in time.
-    stale: int = 0  # The gradients that were dropped because their step was over.
-    seconds: float = 0.0
 
-    @property
-    def stale_share(self) -> float:
-        """The fraction of computed gradients that were stale."""
-        return self.stale / max(self.accepted + self.stale, 1)
+@functools.lru_cache(maxsize=2)  # A slow worker may still be in the previous epoch.
+def _shuffled(num_pairs: int, epoch: int, seed: int) -> Ids:
+    return np.random.default_rng([seed, epoch, 2]).permutation(num_pairs)
+
+
+class Epoch(NamedTuple):
+    """The end of an epoch: the time since training began, and the held-out loss."""
+
+    seconds: float
+    loss: float
 
 
 @dataclass(frozen=True)
@@ -104,9 +106,9 @@ class Worker:
     Attributes:
         index: the worker's index.
         settings: the training settings.
-        examples: all examples. This worker uses every `settings.workers`-th pair.
+        examples: all examples. Any worker may get any batch.
         params: the tables, which the chief updates.
-        sync: tells the worker when to compute, and receives its gradients.
+        sync: tells the worker which batch to compute, and receives its gradients.
     """
 
     index: int
@@ -116,18 +118,16 @@ class Worker:
     sync: gq.SyncReplicas
 
     def __call__(self) -> None:
-        """Compute gradients for this worker's part of the pairs until the group is closed."""
-        part = self.examples.pairs[self.index :: self.settings.workers]
-        rng = np.random.default_rng([self.settings.seed, self.index])
-        batches = self.examples.sampler.batches(part, self.settings.batch_size, rng)
+        """Compute gradients for batches from the queue until the group is closed."""
+        settings = self.settings
+        per_epoch = self.examples.batches_per_epoch(settings.batch_size, settings.workers)
         with contextlib.suppress(gq.ClosedError, gq.CancelledError):
-            worker, batch = self.sync.worker(self.index), next(batches)
-            # Each apply waits until the tables are ready for a step that this worker can still contribute to.
-            for _ in worker:
-                if self.index == self.settings.workers - 1:
+            worker = self.sync.worker(self.index)
+            for number in worker.batches():  # If a gradient is too late, its batch goes back into the queue.
+                if self.index == settings.workers - 1:
                     self._straggle()
-                if worker.apply(model.gradients(batch, self.params.lookup(batch.ids)), wait=True):
-                    batch = next(batches)  # Advance only if the gradient was accepted. A stale batch is retried.
+                batch = self.examples.batch(number, per_epoch, settings.seed)
+                worker.apply(model.gradients(batch, self.params.lookup(batch.ids)), wait=True)
 
     def _straggle(self) -> None:
         """Sleep for the straggler delay, but wake up if training ends."""
@@ -165,16 +165,12 @@ class Training:
     group's step counter advances before the update begins. A gradient computed from half-updated tables is therefore
     for an earlier step, and is dropped as stale.
 
-    With `order="worker"`, a round's rows are summed in worker order rather than in arrival order. If every step waits
+    With `order="worker"`, a round's rows are summed in batch order rather than in arrival order. If every step waits
     for all workers, a given seed therefore produces bitwise identical vectors, wherever the workers run.
     """
 
     def __init__(self, examples: Examples, settings: Settings, place: Place = None) -> None:
-        self._examples = examples
-        self._settings = settings = replace(
-            settings, batch_size=min(settings.batch_size, len(examples.pairs) // settings.workers)
-        )
-        self._place = place
+        self._examples, self._settings, self._place = examples, settings, place
         options = {"engine": settings.engine, "expected_workers": settings.workers, "max_per_worker": 1}
         self._group = make_group(len(examples.corpus.words), settings.dim, target=place or "local", **options)
         self._params = make_parameters(self._group, settings.dim, settings.learning_rate, settings.seed)
@@ -200,36 +196,29 @@ class Training:
         return model.loss(self._params.lookup(self._examples.held_out.ids))
 
     def run(
-        self,
-        *,
-        num_pairs: int | None = None,
-        seconds: float | None = None,
-        on_step: Callable[[Progress], None] | None = None,
-    ) -> Progress:
-        """Train until `num_pairs` pairs have been used or `seconds` have passed, then stop the workers.
+        self, epochs: int, *, seconds: float | None = None, on_step: Callable[[float], None] | None = None
+    ) -> list[Epoch]:
+        """Train for `epochs`, but for at most `seconds`. Stop the workers, and return the epochs that were finished.
 
-        The clock starts once all workers have started. This method can be called only once.
+        The clock starts once all workers have started. `on_step` gets the number of epochs so far, such as 1.5. This
+        method can be called only once.
 
         Raises:
             Exception: any exception from a worker. All threads and processes have ended by then.
         """
-        settings, progress = self._settings, Progress()
+        settings = self._settings
+        per_epoch = self._examples.batches_per_epoch(settings.batch_size, settings.workers)
         sync = gq.SyncReplicas(self._group, settings.required, num_workers=settings.workers, update=self._params)
         workers = [Worker(index, settings, self._examples, self._params, sync) for index in range(settings.workers)]
-        with launch_workers(workers, self._place, self._group, seconds):
-            start = time.perf_counter()
-            # These errors mean that the time is up, or that a worker has failed.
-            with contextlib.suppress(gq.ClosedError, gq.CancelledError):
-                while (num_pairs is None or progress.pairs < num_pairs) and sync.run(1):
-                    progress = self._progress(time.perf_counter() - start)
+        finished: list[Epoch] = []
+        ended = contextlib.suppress(gq.ClosedError, gq.CancelledError)  # The time is up, or a worker has failed.
+        with launch_workers(workers, self._place, self._group, seconds), sync, ended:
+            start, num_batches = time.perf_counter(), 0
+            for epoch in range(1, epochs + 1):
+                for update in sync.rounds(batches=epoch * per_epoch):
+                    num_batches += update.num_gradients
                     if on_step:
-                        on_step(progress)
-        return replace(progress, seconds=time.perf_counter() - start)
-
-    def _progress(self, seconds: float) -> Progress:
-        stats = self._group.stats()
-        # `num_takes` is the number of finished steps. Do not count gradients that have already arrived for the next
-        # step. Their number depends on timing, so two runs that wait for all workers could stop at different steps.
-        accepted = min(stats.accepted, stats.num_takes * self._settings.workers)
-        pairs = accepted * self._settings.batch_size
-        return Progress(stats.num_takes, pairs, pairs * self._examples.words_per_pair, accepted, stats.stale, seconds)
+                        on_step(num_batches / per_epoch)
+                if num_batches == epoch * per_epoch:
+                    finished.append(Epoch(time.perf_counter() - start, self.held_out_loss()))
+        return finished
