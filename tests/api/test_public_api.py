@@ -238,6 +238,7 @@ SHOWN = {
         "extra",
         "load",
         "lookup",
+        "num_batches",
         "num_rows",
         "positions",
         "remove",

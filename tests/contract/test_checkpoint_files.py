@@ -151,9 +151,9 @@ def test_foreign_file_is_rejected(saved):
 def test_file_of_a_later_format_version_is_rejected(saved):
     path, build = saved
     state = read_checkpoint(path)
-    state = with_header(state, lambda header: header.update(version=4, news=1))
+    state = with_header(state, lambda header: header.update(version=5, news=1))
     write_checkpoint(path, state)
-    with pytest.raises(gq.InvalidArgumentError, match="expected version 1 to 3, got 4"):
+    with pytest.raises(gq.InvalidArgumentError, match="expected version 1 to 4, got 5"):
         build().load(path)
 
 

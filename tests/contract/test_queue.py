@@ -446,7 +446,7 @@ def test_auto_needs_one_gradient_for_each_worker(make):
 def test_batches_that_is_no_count_raises(job, batches):
     job = job(1, 1)
     for loop in job.sync.run, job.sync.rounds:
-        with pytest.raises(gq.InvalidArgumentError, match="^batches"):
+        with pytest.raises(gq.InvalidArgumentError, match=r"^batches"):
             loop(batches=batches)
     assert job.sync.worker(0).begin(timeout=TIMEOUT) == 0
 

@@ -95,7 +95,8 @@ def run_epoch(sync, start, epoch, rng):
                 outcomes[index] = start(sync, index, epoch, rng.random())
 
     when = RESTARTS[(epoch + rng.randrange(2)) % len(RESTARTS)]
-    outcomes = {index: start(sync, index, epoch, rng.random()) for index in range(len(SIZES))}
+    outcomes = {index: start(sync, index, epoch, rng.random()) for index, size in enumerate(SIZES) if size}
+    sync.worker(SIZES.index(0)).leave()  # After a death, a worker without batches could be a late restart.
     while True:
         try:
             for update in sync.rounds(timeout=TIMEOUT):

@@ -78,6 +78,22 @@ def test_worker_that_dies_while_the_coordinator_is_down_leaves(ray_cluster, name
             sync.run(None, timeout=TIMEOUT)
 
 
+def test_late_restart_that_joins_first_does_not_finish_its_namesake(ray_cluster, name):
+    class Holder:
+        def train(self, sync):
+            self.worker = sync.worker(0)
+            self.worker.begin()
+            self.worker.apply(([0], [[1.0]]))
+
+    with make_sync(name) as sync:
+        holder = ray_cluster.remote(num_cpus=0)(Holder).remote()
+        with sync.worker(0) as late:
+            assert late.position == 0
+            ray_cluster.get(holder.train.remote(sync), timeout=TIMEOUT)
+        assert sync.group.num_workers == 1
+        ray_cluster.kill(holder)
+
+
 def test_position_of_another_number_of_workers_stays_unreadable_after_a_restart(name, strike, tmp_path):
     members = {"emb": gq.SparseSpec("float32", (10, 1))}
     group = gq.AccumulatorGroup(members, expected_workers=4)

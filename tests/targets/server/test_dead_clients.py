@@ -225,6 +225,18 @@ def test_late_restart_without_batches_does_not_finish_its_namesake(server, name,
     kill(process)
 
 
+def test_late_restart_that_joins_first_does_not_finish_its_namesake(server, name):
+    acc = gq.SparseConditionalAccumulator("float32", (5, 1), name, target=server.address)
+    with acc.worker(0) as late:
+        assert late.position == 0
+        process, connection = start_connected(children.be_worker, server.address, name, 0)
+        assert hear(connection) == "joined"
+        connection.send("apply")
+        hear(connection)
+    assert acc.num_workers == 1
+    kill(process)
+
+
 def test_worker_raises_if_another_process_keeps_applying_under_its_name(server, name):
     acc = gq.SparseConditionalAccumulator("float32", (5, 1), name, "sum", "SUM", target=server.address)
     process, connection = start_connected(children.be_worker, server.address, name, 0)

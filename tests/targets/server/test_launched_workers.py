@@ -15,7 +15,8 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.core.accumulator import control
-from gradquorum.core.rounds.state import _MAX_TABLE_ADDRESSES, AccumulatorState
+from gradquorum.core.rounds.hosting import _MAX_TABLE_ADDRESSES
+from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.pool.pickling import Packer
 from gradquorum.tables.settings import check_tables
 from gradquorum.tables.view import TableView
