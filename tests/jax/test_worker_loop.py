@@ -59,6 +59,38 @@ def test_each_round_gets_the_gradient_of_its_step(acc, run_thread, kind, receive
     assert call.result() == list(range(NUM_STEPS + 1))
 
 
+@pytest.mark.parametrize("quorum", ["all-1", "auto"])
+@pytest.mark.parametrize("receiver", ["worker", "waiting worker", "accumulator"])
+def test_queue_counts_each_batch_once(run_thread, quorum, receiver):
+    def work(index):
+        with sync.worker(index) as worker:
+
+            @jax.jit
+            def submit(batch, rows):
+                if receiver == "accumulator":
+                    return gqj.apply_grad(acc, (batch[None], rows), local_step=None, worker=index)
+                return gqj.apply_grad(worker, (batch[None], rows), wait=receiver == "waiting worker")
+
+            for batch in worker.batches():
+                submit(batch, slow_rows(float(batch)))
+
+    def update(gradient):
+        counted.extend(zip(gradient.indices.tolist(), gradient.values.ravel().tolist(), strict=True))
+
+    counted = []
+    acc = gq.SparseConditionalAccumulator(
+        "float32", (12, 1), reduction_type="SUM", expected_workers=3, max_per_worker=1
+    )
+    with gq.SyncReplicas(acc, quorum, num_workers=3, update=update) as sync:
+        calls = [run_thread(work, index) for index in range(3)]
+        acc.wait_for_workers(3, timeout=TIMEOUT)
+        for end in 5, 12:
+            sync.run(batches=end, timeout=TIMEOUT)
+            assert sorted(counted) == [(batch, batch) for batch in range(end)]
+    for call in calls:
+        call.result()
+
+
 def test_traced_apply_without_a_name_raises_in_a_loops_body(acc):
     submit = jax.jit(lambda rows: gqj.apply_grad(acc, (jnp.array([1]), rows)))
     with pytest.raises(gq.InvalidArgumentError, match="pass the worker"):
@@ -99,6 +131,17 @@ def test_close_before_the_traced_apply_ends_the_loop(acc, run_thread):
     steps = []
     run_thread(work).result()
     assert steps == [0]
+
+
+def test_close_before_a_traced_apply_in_the_workers_name_ends_the_loop(acc, run_thread):
+    def work():
+        submit = jax.jit(lambda rows: gqj.apply_grad(acc, (jnp.array([1]), rows), local_step=None, worker=0))
+        with acc.worker(0) as worker:
+            for _ in worker:
+                acc.close()
+                assert not submit(slow_rows(0.0))
+
+    run_thread(work).result()
 
 
 def compiled_apply(receiver):
