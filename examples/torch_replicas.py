@@ -1,95 +1,88 @@
-"""Train a click model on four worker processes, one of them a backup, with its eight tables in `Parameters`.
+"""Train on every pair of WordNet in every epoch, on four worker processes. One is slow, and another is killed halfway.
 
-    OMP_NUM_THREADS=1 python examples/torch_replicas.py
+    OMP_NUM_THREADS=1 python examples/torch_replicas.py [--quorum all]
 
-If you kill the program, start it again: it resumes from the folder `checkpoint`, and no batch counts twice or is lost.
+With `--quorum all`, every step waits for the slow worker. With `--checkpoint FOLDER`, you can also kill the whole
+program and start it again: no batch counts twice or is lost. The program needs plain_wordnet.py and wordnet_data.py.
 """
 
-from concurrent.futures import ProcessPoolExecutor
+import argparse
+import functools
+import math
+import time
 from multiprocessing import get_context
+from pathlib import Path
 
 import torch
-from torch import nn
+from plain_wordnet import BATCH_SIZE, Model, read_pairs
+from wordnet_data import WORDNET
 
 import gradquorum as gq
 
-TABLES, ROWS, DIM = 8, 200, 8
-SHARDS = [range(40), range(40, 70), range(70, 105), range(105, 120)]  # the batches of each worker
-MAX_EPOCHS, PATIENCE = 20, 2
+DELAYS = [0.0, 0.0, 0.0, 0.05]  # The seconds by which each worker is late with each batch.
 
 
-class ClickModel(nn.Module):
-    """A model that predicts a click from dense features and one bag of ids per table."""
-
-    def __init__(self):
-        super().__init__()
-        self.bags = nn.ModuleList(nn.EmbeddingBag(ROWS, DIM, mode="sum", sparse=True) for _ in range(TABLES))
-        self.bottom = nn.Sequential(nn.Linear(4, DIM), nn.ReLU())
-        self.top = nn.Sequential(nn.Linear((TABLES + 1) * DIM, 32), nn.ReLU(), nn.Linear(32, 1))
-        for bag in self.bags:
-            nn.init.normal_(bag.weight, std=0.05)
-
-    def forward(self, dense, sparse):
-        features = torch.cat([self.bottom(dense), *(bag(ids) for bag, ids in zip(self.bags, sparse, strict=True))], 1)
-        return self.top(features).squeeze(1)
+@functools.lru_cache(1)
+def batches_of(pairs, seed, epoch):
+    """Return an epoch's shuffled batches, the same in every worker. Each row is a noun, its kind and a random noun."""
+    generator = torch.Generator().manual_seed(1000 * seed + epoch)
+    random_nouns = torch.randint(int(pairs.max()) + 1, (len(pairs),), generator=generator)
+    return torch.column_stack([pairs, random_nouns])[torch.randperm(len(pairs), generator=generator)].split(BATCH_SIZE)
 
 
-def batch(seed, size=256):
-    """Return dense features, three ids per table, and labels. Odd ids make a click more likely."""
-    generator = torch.Generator().manual_seed(seed)
-    dense = torch.randn(size, 4, generator=generator)
-    sparse = torch.randint(ROWS, (TABLES, size, 3), generator=generator)
-    return dense, sparse, (dense[:, 0] + (sparse % 2 - 0.5).sum((0, 2)) > 0).float()
+def loss_of(model, batch):
+    true, random = model(batch[:, [0, 2]].T, batch[:, 1])
+    return torch.nn.functional.softplus(random - true).mean()
 
 
-def accuracy(model):
-    """Return the model's accuracy on unseen examples."""
-    dense, sparse, labels = batch(seed=1_000_000, size=4096)
-    return ((model(dense, sparse) > 0) == labels).float().mean().item()
-
-
-def work(sync, index, model, epoch):
-    """Compute the gradient of each batch of this worker's shard that the epoch still lacks."""
-    shard = SHARDS[index]
+def work(sync, index, model, pairs, seed):
     with sync.worker(index) as worker:
-        for _ in worker:
-            if worker.position >= (epoch + 1) * len(shard):
-                break
-            dense, sparse, labels = batch(shard[worker.position % len(shard)])
-            with gq.torch.fetch(model, zip(model.bags, sparse, strict=True)):
-                loss = nn.functional.binary_cross_entropy_with_logits(model(dense, sparse), labels)
+        for number in worker.batches():  # numbers from one queue; ends when `sync` is closed
+            epoch, place = divmod(number, math.ceil(len(pairs) / BATCH_SIZE))
+            batch = batches_of(pairs, seed, epoch)[place]
+            with gq.torch.fetch(model, [(model.nouns, batch[:, [0, 2]]), (model.kinds, batch[:, 1])]):
+                loss = loss_of(model, batch)
             model.zero_grad()
             loss.backward()
-            gq.torch.apply_grad(worker, model, metrics={"loss": loss}, wait=True)
+            time.sleep(DELAYS[index])
+            gq.torch.apply_grad(worker, model, metrics={"pairs": len(batch)}, wait=True)
 
 
-def train(model, server, processes):
-    """Train until the accuracy stops improving, and leave the best parameters in `model`."""
-    optimizer = gq.optim.Adagrad(lambda step: 0.1 / (1 + step / 200))
-    group, params = gq.torch.make_parameters(
-        model, optimizer, target=server, num_workers=len(SHARDS), checkpoint="checkpoint", checkpoint_every=25
-    )
-    replica, state = gq.torch.make_replica(model, params), params.extra
-    with params, gq.SyncReplicas(group, len(SHARDS) - 1, num_workers=len(SHARDS), update=params) as sync:
-        scores = state.setdefault("scores", [])  # of each finished epoch
-        while (epoch := len(scores)) < MAX_EPOCHS and (epoch < PATIENCE or max(scores) in scores[-PATIENCE:]):
-            calls = [processes.submit(work, sync, index, replica, epoch) for index in range(len(SHARDS))]
-            for update in sync.rounds(timeout=120):
-                if update.step % 25 == 0:
-                    print(f"step {update.step}: loss {update.metrics['loss']:.3f}")
-            for call in calls:
-                call.result()
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--data", type=Path, default=WORDNET, help="WordNet's data.noun (default: %(default)s)")
+    parser.add_argument("--quorum", choices=["auto", "all"], default="auto")
+    parser.add_argument("--epochs", type=int, default=4)
+    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--checkpoint", type=Path, help="a folder to save to, and to resume from")
+    args = parser.parse_args()
+
+    torch.manual_seed(args.seed)
+    pairs = read_pairs(args.data)
+    model, num_batches = Model(int(pairs.max()) + 1), math.ceil(len(pairs) / BATCH_SIZE)
+    saving = {"checkpoint": args.checkpoint, "checkpoint_every": 25} if args.checkpoint else {}
+    with gq.Server() as server:
+        optimizer = gq.optim.Adagrad(0.1)
+        group, params = gq.torch.make_parameters(model, optimizer, target=server, num_workers=len(DELAYS), **saving)
+        with params, gq.SyncReplicas(group, args.quorum, num_workers=len(DELAYS), update=params) as sync:
+            job = gq.torch.make_replica(model, params), pairs, args.seed
+            workers = [get_context("spawn").Process(target=work, args=(sync, i, *job)) for i in range(len(DELAYS))]
+            for worker in workers:
+                worker.start()
+            group.wait_for_workers(len(workers), timeout=120)
+            for epoch in range(params.num_batches // num_batches, args.epochs):
+                started, num_pairs = time.perf_counter(), 0
+                for update in sync.rounds(batches=(epoch + 1) * num_batches, timeout=120):
+                    num_pairs += round(update.metrics["pairs"] * update.num_gradients)
+                    if params.num_batches >= args.epochs * num_batches / 2:
+                        workers[0].kill()  # The other workers train its batch.
+                print(f"epoch {epoch}: {num_pairs:,} of {len(pairs):,} pairs in {time.perf_counter() - started:.1f} s")
             gq.torch.load_parameters(model, params)
-            score = accuracy(model)
-            if score > max(scores, default=0):
-                state["best"] = {name: value.clone() for name, value in model.state_dict().items()}
-            scores.append(score)
-    model.load_state_dict(state["best"])
+        for worker in workers:
+            worker.join()
+    print(f"loss {loss_of(model, torch.cat(batches_of(pairs, args.seed, args.epochs))):.5f}")
+    print(f"exit codes of the workers: {[worker.exitcode for worker in workers]}\n{group.stats()}")
 
 
 if __name__ == "__main__":
-    torch.manual_seed(0)
-    model = ClickModel()
-    with gq.Server() as server, ProcessPoolExecutor(len(SHARDS), get_context("spawn")) as processes:
-        train(model, server, processes)
-    print(f"accuracy {accuracy(model):.2f}")
+    main()

@@ -20,6 +20,7 @@ gq.Parameters.update = update
 if os.environ["CLUSTER"]:
     os.environ["RAY_ADDRESS"] = os.environ["CLUSTER"]
 del sys.argv[0]
+sys.path.insert(0, os.path.dirname(os.path.abspath(sys.argv[0])))  # as for a script
 runpy.run_path(sys.argv[0], run_name="__main__")
 """
 

@@ -26,9 +26,10 @@ def run(name, *arguments):
 @pytest.mark.long
 @pytest.mark.usefixtures("tf")
 def test_keras_replicas_example_reduces_the_loss():
-    found = re.fullmatch(r"60 steps of 3 of 4 replicas: loss (\d\.\d+) -> (\d\.\d+)\n", run("keras_replicas.py"))
+    epochs = "".join(rf"after {60 * count} batches: loss (\d\.\d+)\n" for count in (1, 2, 3, 4))
+    found = re.fullmatch(rf"before: loss (\d\.\d+)\n{epochs}", run("keras_replicas.py"))
     assert found
-    assert float(found[2]) < 0.6 * float(found[1])
+    assert float(found[5]) < 0.6 * float(found[1])
 
 
 @pytest.mark.usefixtures("tf")

@@ -10,7 +10,9 @@ from pathlib import Path
 import pytest
 
 import gradquorum as gq
-from gradquorum.tables.checkpoint import read_extra, read_manifest
+from gradquorum.core.rounds.batch_set import BatchSet
+from gradquorum.tables.checkpoint import read_manifest
+from tests.examples import import_example
 from tests.interpreters import TORCH, run_python
 from tests.manual import block
 from tests.resuming import steps_after_kill
@@ -137,7 +139,7 @@ def trained_in_float16(torch, code, has_replica):
         specs = gq.torch.module_specs(model)
         group = gq.AccumulatorGroup(specs, expected_workers=1, max_per_worker=1, on_nonfinite="skip")
         update, own = gq.torch.optim.SGD(model.named_parameters(), lr=0.1), model
-    names = {"torch": torch, "gq": gq, "model": own, "batches": itertools.repeat(torch.tensor([1, 2, 2]))}
+    names = {"torch": torch, "gq": gq, "model": own, "data": [torch.tensor([1, 2, 2])]}
     names["loss_of"] = lambda model, ids: (model(ids).float() - 3).square().mean()
 
     def work(sync):
@@ -146,7 +148,7 @@ def trained_in_float16(torch, code, has_replica):
 
     with ThreadPoolExecutor(1) as threads, gq.SyncReplicas(group, 1, num_workers=1, update=update) as sync:
         call = threads.submit(work, sync)
-        sync.run(3, timeout=TIMEOUT)
+        assert len(list(itertools.islice(sync.rounds(batches=100, timeout=TIMEOUT), 3))) == 3
         if has_replica:
             gq.torch.load_parameters(model, update)
     call.result()
@@ -180,18 +182,49 @@ def test_documented_update_clips_gradients_and_steps_the_scheduler():
     assert [one.grad for one in params.values()] == [None, None]
 
 
+@pytest.fixture
+def nouns(tmp_path):
+    """Return a file in WordNet's format with a binary tree of nouns. Its 18,434 pairs make 19 batches."""
+    pointers = ["000", *(f"001 @ {(i - 1) // 2:08} n 0000" for i in range(1, 2047))]
+    (path := tmp_path / "data.noun").write_text(
+        "".join(f"{i:08} 03 n 01 a 0 {p} | b\n" for i, p in enumerate(pointers))
+    )
+    return path
+
+
+def test_torch_replicas_shuffles_all_pairs_anew_in_each_epoch():
+    torch = pytest.importorskip("torch")
+    pairs, batches_of = torch.arange(5000).view(-1, 2), import_example("torch_replicas").batches_of
+    first, second, again = (torch.cat(batches_of(pairs, 0, epoch))[:, :2].tolist() for epoch in (0, 1, 0))
+    assert first == again != second
+    assert sorted(first) == sorted(second) == pairs.tolist()
+
+
+@pytest.mark.one_case
+@pytest.mark.timeout(300)
+@pytest.mark.linux
+@pytest.mark.parametrize("quorum", ["all", "auto"])
+def test_torch_replicas_trains_every_pair_in_every_epoch_although_a_worker_is_killed(nouns, quorum):
+    pytest.importorskip("torch")
+    example = ROOT / "examples" / "torch_replicas.py"
+    output = output_of(example, f"--data={nouns}", f"--quorum={quorum}", OMP_NUM_THREADS="1")
+    assert re.findall(r"epoch (\d): 18,434 of 18,434 pairs", output) == ["0", "1", "2", "3"]
+    assert "exit codes of the workers: [-9, 0, 0, 0]" in output
+    assert float(re.search(r"loss (\S+)", output)[1]) < 0.35  # The loss is 0.69 before training.
+
+
 @pytest.mark.long
 @pytest.mark.timeout(300)
 @pytest.mark.linux
-def test_torch_replicas_resumes_after_a_kill_and_learns(tmp_path):
+def test_torch_replicas_resumes_after_a_kill_and_learns(nouns, tmp_path):
     pytest.importorskip("torch")
     example = ROOT / "examples" / "torch_replicas.py"
-    steps = steps_after_kill(example, tmp_path, 60, preload=TORCH)
+    options = f"--data={nouns}", "--epochs=15", "--checkpoint=checkpoint"
+    steps = steps_after_kill(example, tmp_path, 60, *options, preload=TORCH)
     assert steps == list(range(50, steps[-1] + 1))
-    manifest = read_manifest(tmp_path / "checkpoint")
-    scores = read_extra(tmp_path / "checkpoint", manifest)["scores"]
-    assert max(scores) > 0.85  # The dense features alone give 0.62.
-    assert dict(manifest.positions) == {index: len(scores) * size for index, size in enumerate((40, 30, 35, 15))}
+    assert read_manifest(tmp_path / "checkpoint").batches == BatchSet(15 * 19)
+    output = output_of(example, *options[:2], f"--checkpoint={tmp_path / 'checkpoint'}", OMP_NUM_THREADS="1")
+    assert float(re.match(r"loss (\S+)", output)[1]) < 0.25  # No epoch is left to train.
 
 
 @pytest.mark.timeout(300)
