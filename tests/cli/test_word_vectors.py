@@ -241,6 +241,7 @@ def test_full_quorum_training_is_bitwise_identical_for_any_arrival_order(example
     np.testing.assert_array_equal(*tables)
 
 
+@pytest.mark.slow
 def test_demo_trains_every_pair_of_its_text_in_every_epoch_despite_a_stale_worker(monkeypatch, capsys):
     asleep, woken, stale = threading.Event(), threading.Event(), threading.Event()
     gradients, straggle, apply = model.gradients, Worker._straggle, GroupWorker.apply
