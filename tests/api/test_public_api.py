@@ -118,6 +118,7 @@ CLASSES = ["SparseConditionalAccumulator", "ConditionalAccumulator", "Accumulato
 SIGNATURES |= {f"{name}.{method}": text for name in CLASSES for method, text in SHARED.items()}
 PROPERTIES = [
     "name", "global_step", "published_step", "num_undelivered", "num_deferred", "num_workers", "engine", "closed",
+    "num_batches",
 ]  # fmt: skip
 
 

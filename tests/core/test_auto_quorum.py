@@ -147,7 +147,8 @@ def test_no_gradient_is_lost_when_all_batches_get_longer(epoch):
 
 def test_workers_that_take_turns_on_one_core_all_count(epoch):
     run = epoch(lambda worker, batch, draw: worker + 1, 4)
-    assert all(len(one) == 4 for one in run.rounds[8:-1])
+    assert all(len(one) >= 3 for one in run.rounds[:2])
+    assert all(len(one) == 4 for one in run.rounds[2:-1])
 
 
 def test_slow_worker_is_awaited_if_the_update_takes_much_longer(epoch):

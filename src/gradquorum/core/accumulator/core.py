@@ -421,8 +421,10 @@ class AccumulatorCore:
         tally = add_up(contributions, with_spans=self.state.has_parameters)
         metrics = {name: total / weight for name, (total, weight) in tally.sums.items()}
         positions = {worker: stop for worker, (_, stop) in tally.spans.items()}
-        totals = tally.weight, metrics, positions, detached.batches if detached.batches.stop else None
-        return Merged(members, detached.num_gradients, detached.step, workers, tuple(left_out), *totals)
+        count, batches = detached.num_gradients, detached.batches if detached.batches.stop else None
+        return Merged(
+            members, count, detached.step, workers, tuple(left_out), tally.weight, metrics, positions, batches
+        )
 
 
 def _borrows(blocks: Sequence[Block], gradients: CheckedGradient) -> bool:

@@ -2,7 +2,8 @@
 
 * A round waits for the workers that are *due*: those that were idle when it opened, and are not slow.
 * A worker is *slow* if leaving it out gives clearly more gradients per second. It keeps trying, so it can come back.
-* The round stops waiting once the due workers have taken `_PATIENCE` times as long as expected.
+* The round stops waiting once the due workers have taken `_PATIENCE` times as long as expected. In the first rounds,
+  when little is known, it waits for as long as their gradients could still raise its gradients per second.
 * A worker that becomes idle in the middle of a round waits for the next. Otherwise it would be late in every round.
 * A batch that was late may simply be long, so its next try gets more time. If late batches keep turning out to be long,
   all batches get that time.
@@ -52,6 +53,8 @@ class AutoQuorum:
         self.is_open = False
         self.due: dict[Worker, int] = {}
         """The workers that the round still waits for, each with the number of rounds that its batch has missed."""
+        self._num_arrived = 0
+        """The number of due workers whose gradients have arrived."""
         self._slow: set[Worker] = set()
         self._opened_at = self._gap = self._slack = 0.0
         self._usual = 0.0
@@ -76,7 +79,7 @@ class AutoQuorum:
             self._expected = max(self._usual, *self._long_times)
         # One more worker is worth a delay of at most its share of the round.
         self._slack = (self._usual + self._gap) * max(0.5 / max(len(self.due), 1), _MIN_SLACK)
-        self._opened_at, self.is_open = now, True
+        self._opened_at, self._num_arrived, self.is_open = now, 0, True
 
     def close(self, now: float) -> list[Worker]:
         """End the round, and return the due workers that it has left out."""
@@ -119,6 +122,7 @@ class AutoQuorum:
         self._times.setdefault(worker, deque(maxlen=_NUM_TIMES)).append(seconds)
         if num_late is not None:
             self._expected = max(self._expected, seconds)
+            self._num_arrived += 1
         if num_late and seconds > _PATIENCE * self._usual:
             self._long_times.append(seconds)
             self._evidence = min(self._evidence + 1, _MAX_EVIDENCE)
@@ -139,8 +143,11 @@ class AutoQuorum:
         return self._deadline(max(self._expected, now - self._opened_at))
 
     def _deadline(self, expected: float) -> float:
+        patience = _PATIENCE
+        if self._num_arrived and self._num_rounds < _NUM_TIMES:
+            patience = max(patience, 1 + len(self.due) / self._num_arrived)
         # The gap is part of a step's cost. The longer it is, the less a round gains by ending early.
-        seconds = _PATIENCE * (expected + self._gap)
+        seconds = patience * (expected + self._gap)
         num_excused = 1 if self._evidence < 0 else 0  # Being late once has been bad luck, and not the batch's fault.
         deadlines = [
             self._busy_since.get(worker, self._opened_at) + seconds * _BACKOFF ** max(num_late - num_excused, 0)

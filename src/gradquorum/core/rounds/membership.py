@@ -54,7 +54,8 @@ class Membership:
         self._live: dict[Worker, bool] = {}
         """Every worker that ever joined, and whether it is live."""
         # Unlike a dict, an `OrderedDict` finds its first keys at once, however many keys were deleted.
-        self._present: OrderedDict[Worker, None] = OrderedDict()
+        self.present: OrderedDict[Worker, None] = OrderedDict()
+        """The live workers."""
         self._departed: OrderedDict[Worker, None] = OrderedDict()
         self.dead: dict[Worker, None] = {}
         self.finishes: dict[Worker, int] = {}
@@ -104,8 +105,8 @@ class Membership:
             self.num_left -= change
         self._live[worker] = is_live
         self.num_live += change
-        source = self._departed if is_live else self._present
-        destination = self._present if is_live else self._departed
+        source = self._departed if is_live else self.present
+        destination = self.present if is_live else self._departed
         if worker in source:
             del source[worker]
         destination[worker] = None
@@ -155,7 +156,7 @@ class Membership:
         # Commit.
         self._version += 1
         self._live, self.num_live, self.num_left = live, num_live, num_left
-        self._present, self._departed, self._reasons = present, departed, reasons
+        self.present, self._departed, self._reasons = present, departed, reasons
         self.finishes, self.dead = kept, dead
         log.num_from_departed = deferred.num_from_departed = None
 
@@ -164,18 +165,13 @@ class Membership:
         """A new dict of every worker that ever joined, and whether it is live."""
         return dict(self._live)
 
-    @property
-    def live(self) -> list[Worker]:
-        """A new list of the live workers."""
-        return list(self._present)
-
     def missing(self, log: Log) -> Sample:
         """Return the live workers that have no gradient in `log`. The cost does not grow with the number of names."""
         num_contributors = len(log.by_worker)
         if self._departed:
             num_contributors -= len(self._departed.keys() & log.by_worker.keys())
         total = max(self.num_live - num_contributors, 0)
-        workers = _first(min(total, NUM_NAMED), self._present, without=log.by_worker)
+        workers = _first(min(total, NUM_NAMED), self.present, without=log.by_worker)
         return Sample(dict.fromkeys(workers), total)
 
     def left(self) -> Sample:
@@ -213,13 +209,9 @@ class Membership:
                 possible = self._max_per_worker * (self.num_live + self.num_awaited) + self._num_from_departed(log)
                 needed = min(needed, possible)
             needed = max(needed - quorum.spare, 1)
-        if log.num_gradients >= needed and quorum.batches is None and self.starves(log):
+        if log.num_gradients >= needed and not log.num_bytes and quorum.batches is None and self.missing(log).total:
             return log.num_gradients + 1
         return needed
-
-    def starves(self, log: Log) -> bool:
-        """Return whether a round has only empty gradients, while a live worker has none in it."""
-        return not log.num_bytes and self.missing(log).total > 0
 
     @property
     def num_awaited(self) -> int:

@@ -77,8 +77,8 @@ class Scheduler:
         needed = self._membership.resolve(quorum, log)
         if isinstance(quorum, LiveQuorum) and quorum.is_auto:
             needed = min(needed, self._resolve_auto(take, log))
-            if most is None and self._membership.starves(log):
-                needed = log.num_gradients + 1
+            if most is None and not log.num_bytes and self._membership.missing(log).total:
+                needed = log.num_gradients + 1  # Empty gradients must not starve a worker; see `LiveQuorum`.
         elif self._auto is not None:
             self._auto = None
             self._publication.notify_waiters()
@@ -107,7 +107,7 @@ class Scheduler:
     def _open_round(self, auto: AutoQuorum, log: Log, now: float) -> None:
         """Open the policy's round at the first sign of work, so that a pause of the chief is not counted."""
         if not auto.is_open:
-            auto.open([worker for worker in self._membership.live if worker not in log.by_worker], now)
+            auto.open([worker for worker in list(self._membership.present) if worker not in log.by_worker], now)
 
     def _why_over(self, log: Log) -> UnavailableError | None:
         """Return the error that ends the chief's loop, if no round can follow. Its `needed` is 0 after success."""
