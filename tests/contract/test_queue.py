@@ -333,8 +333,9 @@ def test_another_jobs_checkpoint_starts_the_queue_at_0(job, tmp_path):
     assert second.deal(0) == [0]
 
 
-def test_state_dict_has_the_batches_of_the_open_round(job):
-    first, second = job(2, "all"), job(2, "all")
+@pytest.mark.parametrize("num_workers", [1, 2, 3])
+def test_state_dict_has_the_batches_of_the_open_round_for_any_number_of_workers(job, num_workers):
+    first, second = job(2, "all"), job(num_workers, "all")
     first.run(10)
     first.deal(0)
     first.train(1)

@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.specs import LAST, AbstractSpec, AccumulatorSpec, Options, SparseSpec
@@ -69,13 +70,17 @@ def _reduction_of(member: AbstractSpec) -> str:
     return "MEAN" if member.reduction_type == LAST else member.reduction_type
 
 
-def check_same(saved: SavedSpec | str, spec: AccumulatorSpec) -> None:
+def check_same(saved: SavedSpec | str, spec: AccumulatorSpec, *, any_workers: bool = False) -> None:
     """Raise unless a stored spec matches the accumulator's spec. In format 1, the stored spec is text.
+
+    With `any_workers`, the number of workers may differ, as it may for a job that uses the queue.
 
     Raises:
         InvalidArgumentError: the specs differ.
     """
     ours = to_saved(spec)
+    if any_workers and not isinstance(saved, str) and "expected_workers" in ours.options:
+        saved = replace(saved, options=saved.options | {"expected_workers": spec.options.expected_workers})
     if saved != (_as_text(ours) if isinstance(saved, str) else ours):
         got = saved if isinstance(saved, str) else _as_text(saved)
         raise InvalidArgumentError(f"state: expected the state of {_as_text(ours)}, got the state of {got}")

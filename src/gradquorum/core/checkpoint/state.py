@@ -109,7 +109,7 @@ def decode(state: Mapping[str, Any], spec: AccumulatorSpec, reducers: Sequence[A
     """
     header = header_of(state)
     stored = without_new_buffers(spec, header.spec) if header.version < 3 else spec
-    check_same(header.spec, stored)
+    check_same(header.spec, stored, any_workers=bool(header.batches))
     by_block = _grouped(state)
     undelivered = [detached.log for detached in header.undelivered]
     logs: dict[str, list[Contribution]] = {}
