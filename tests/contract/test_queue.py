@@ -139,7 +139,17 @@ def test_body_that_applies_nothing_gets_its_batch_again(job):
     job.run(10)
     assert job.deal(0, 1) == [0, 1]
     job.kill(0)
-    assert job.deal(1, 1) == [1, 1]
+    assert job.deal(1) == [1]
+    assert job.apply(1, 1)
+    job.run(10)
+    assert job.deal(1, 1, 1) == [0, 0, 0]
+
+
+def test_loader_that_reads_ahead_raises(job):
+    job = job(1, 1)
+    job.run(10)
+    with pytest.raises(gq.InvalidArgumentError, match="nothing may read ahead"):
+        job.deal(0, 0, 0)
 
 
 def test_idle_worker_repeats_a_batch_and_only_the_first_gradient_counts(job):
@@ -172,7 +182,7 @@ def test_dead_workers_batch_goes_to_another_and_the_quorum_shrinks(job, caplog):
         assert job.train(0) == [batch]
         assert next(chief.rounds(batches=2, timeout=TIMEOUT)).workers == (0,)
     assert job.run(2)
-    assert caplog.text.count("these workers have died: 1. The others train their batches") == 1
+    assert caplog.text.count("these workers have died: 1 (on batch 0). Any live worker trains their batches") == 1
 
 
 def test_batch_that_kills_each_worker_ends_the_job_and_is_named(make, run_thread, caplog):
@@ -185,7 +195,7 @@ def test_batch_that_kills_each_worker_ends_the_job_and_is_named(make, run_thread
     params = gq.Parameters(group, gq.optim.SGD(1.0))
     with params, gq.SyncReplicas(group, "auto", num_workers=2, update=params) as sync:
         calls = [run_thread(work_until, index, 5) for index in range(2)]
-        with pytest.raises(gq.UnavailableError, match="0 died on batch 5, 1 died on batch 5") as caught:
+        with pytest.raises(gq.UnavailableError, match=r"0 \(on batch 5\), 1 \(on batch 5\)") as caught:
             sync.run(batches=20, timeout=TIMEOUT)
         assert caught.value.left == (0, 1)
         assert isinstance(caught.value.__cause__, ZeroDivisionError)
@@ -198,6 +208,48 @@ def test_batch_that_kills_each_worker_ends_the_job_and_is_named(make, run_thread
         run_thread(work, sync, 1)
         sync.run(batches=20, timeout=TIMEOUT)
         assert uses(params) == once_each(20)
+
+
+def test_timeout_names_the_fatal_batch_while_a_worker_has_not_joined(make):
+    with gq.SyncReplicas(make_group(make, 2), "auto", num_workers=2, update=ignore) as sync:
+        with pytest.raises(gq.DeadlineExceededError):
+            sync.run(batches=5, timeout=0)
+        with pytest.raises(KeyboardInterrupt), sync.worker(0) as worker:
+            next(worker.batches())
+            raise KeyboardInterrupt
+        with pytest.raises(gq.DeadlineExceededError, match=r"(?s)0 \(on batch 0\).*have not joined: 1"):
+            sync.run(batches=5, timeout=0)
+
+
+def test_error_of_an_update_says_that_its_batches_have_counted(make, run_thread):
+    with gq.SyncReplicas(make_group(make, 1), 1, num_workers=1, update=lambda _: 1 / 0) as sync:
+        run_thread(work, sync, 0)
+        with pytest.raises(ZeroDivisionError, match="1 batches of step 0 have counted"):
+            sync.run(batches=5, timeout=TIMEOUT)
+
+
+def test_new_tables_refuse_a_queue_that_has_begun(job):
+    job = job(1, 1)
+    job.run(10)
+    job.train(0)
+    job.run(10)
+    job.params.close()
+    with pytest.raises(gq.InvalidArgumentError, match="has trained 1 batches, which they would never get"):
+        gq.Parameters(job.group, gq.optim.SGD(1.0))
+
+
+def test_group_without_a_queue_can_train_a_queues_checkpoint(job, make, tmp_path):
+    job = job(1, 1)
+    job.run(10)
+    job.train(0)
+    job.run(10)
+    job.params.save(tmp_path)
+    group = make.group({"uses": gq.SparseSpec("float32", (NUM_ROWS, 1), "SUM")})
+    with gq.Parameters(group, gq.optim.SGD(1.0)) as params:
+        params.load(tmp_path)
+        assert group.apply(use(1), local_step=None)
+        params.update(1, timeout=TIMEOUT)
+        assert uses(params) == once_each(2)
 
 
 def test_late_gradient_counts_in_a_window_and_keeps_its_batch_meanwhile(job):

@@ -10,6 +10,7 @@ from gradquorum.core.accumulator.control import ExplainStall, GetRecording, GetR
 from gradquorum.core.errors import DeadlineExceededError
 from gradquorum.core.rounds.epochs import Roster
 from gradquorum.core.rounds.quorum import LiveQuorum
+from gradquorum.core.rounds.scheduler import HOW_TO_SKIP
 from gradquorum.core.rounds.stalls import name_some
 from gradquorum.core.rounds.stats import heard_since_publication
 from gradquorum.core.system.clock import monotonic
@@ -40,16 +41,17 @@ class WorkerMonitor:
             return
         self._checked_at = now
         if quorum.batches is not None:
-            self._log_deaths("The others train their batches")
+            self._log_deaths("Any live worker trains their batches")
         elif quorum.drains:
             self._log_deaths("The epoch cannot end until they are restarted")
         elif quorum.fixed is not None:
             self._log_last_backup(quorum.fixed)
 
     def _log_deaths(self, effect: str) -> None:
-        known, self._dead = set(self._dead), self._group._client.control(GetRoster()).dead
-        if dead := [worker for worker in self._dead if worker not in known]:
-            _logger.warning("run: these workers have died: %s. %s", name_some(dead), effect)
+        roster = self._group._client.control(GetRoster())
+        if not set(roster.dead) <= set(self._dead):
+            _logger.warning("run: these workers have died: %s. %s", roster.deaths, effect)
+        self._dead = roster.dead
 
     def _log_last_backup(self, need: int) -> None:
         had_backups, live = self._has_backups, self._group.num_workers
@@ -78,7 +80,7 @@ class WorkerMonitor:
         elif quorum.batches is not None:
             if absent := client.control(GetRoster()).absent:
                 explanation += f"\n  workers that have not joined: {name_some(absent)}"
-            explanation += "\n  a worker that applies nothing gets its batch again: to skip it, apply an empty gradient"
+            explanation += f"\n  a worker that applies nothing gets its batch again. {HOW_TO_SKIP}"
         return DeadlineExceededError(
             f"run: have {error.have}, need {error.need} ({self._declared!r} of {self._num_workers}) at step "
             f"{error.step} {how_long}; {self._group.num_workers} workers live, not heard from since that step was "

@@ -51,8 +51,10 @@ class AutoQuorum:
 
         # The open round
         self.is_open = False
-        self.due: dict[Worker, int] = {}
-        """The workers that the round still waits for, each with the number of rounds that its batch has missed."""
+        self.due: set[Worker] = set()
+        """The workers that the round still waits for."""
+        self._extended: dict[Worker, int] = {}
+        """Those of them that began late or whose batch was late, each with the rounds that its batch has missed."""
         self._num_arrived = 0
         """The number of due workers whose gradients have arrived."""
         self._slow: set[Worker] = set()
@@ -72,18 +74,20 @@ class AutoQuorum:
         current = [max(seconds, now - self._busy_since.get(worker, now)) for worker, seconds in usual.items()]
         longest = _longest_worth_waiting_for(current, self._gap)
         self._slow = {worker for worker, seconds in usual.items() if seconds > longest}
-        self.due = {worker: 0 for worker in workers if worker not in self._slow and worker not in self._busy_since}
+        self._extended = {}
+        self.due = {worker for worker in workers if worker not in self._slow and worker not in self._busy_since}
         self._busy_since |= dict.fromkeys(self.due, now)
         self._usual = self._expected = max([usual.get(worker, 0.0) for worker in self.due], default=0.0)
         if self._evidence >= _ENOUGH_EVIDENCE:
             self._expected = max(self._usual, *self._long_times)
         # One more worker is worth a delay of at most its share of the round.
         self._slack = (self._usual + self._gap) * max(0.5 / max(len(self.due), 1), _MIN_SLACK)
-        self._opened_at, self._num_arrived, self.is_open = now, 0, True
+        self._opened_at = now
+        self._num_arrived, self.is_open = 0, True
 
     def close(self, now: float) -> list[Worker]:
         """End the round, and return the due workers that it has left out."""
-        late, self.due = list(self.due), {}
+        late, self.due, self._extended = list(self.due), set(), {}
         self._closed_at, self.is_open = now, False
         self._num_rounds += 1
         if self._evidence > 0 and self._num_rounds % _FORGET_ROUNDS == 0:
@@ -103,24 +107,26 @@ class AutoQuorum:
                 self._expected = max(self._expected, self._usual)
         elif now > self._opened_at + self._slack:
             return 0.0 if self._keeps_late else stuck_at - now
-        self.due[worker], self._busy_since[worker] = 0, now
+        self._busy_since[worker], self._extended[worker] = now, 0
+        self.due.add(worker)
         return 0.0
 
     def begin(self, worker: Worker, now: float, num_late: int = 0) -> None:
         """Record that a worker begins a gradient, for a batch that has missed `num_late` rounds."""
-        if worker in self.due:
-            self.due[worker] = num_late
-        else:
+        if worker not in self.due:
             self._busy_since[worker] = now
+        elif num_late:
+            self._extended[worker] = num_late
 
     def arrive(self, worker: Worker, now: float) -> None:
         """Record that a worker's gradient has arrived, whether or not it counts."""
-        num_late, since = self.due.pop(worker, None), self._busy_since.pop(worker, None)
+        was_due, num_late, since = worker in self.due, self._extended.get(worker), self._busy_since.get(worker)
+        self._release(worker)
         if since is None:
             return
         seconds = now - since
         self._times.setdefault(worker, deque(maxlen=_NUM_TIMES)).append(seconds)
-        if num_late is not None:
+        if was_due:
             self._expected = max(self._expected, seconds)
             self._num_arrived += 1
         if num_late and seconds > _PATIENCE * self._usual:
@@ -131,10 +137,14 @@ class AutoQuorum:
 
     def forget(self, worker: Worker) -> None:
         """Forget a worker that has left."""
-        self.due.pop(worker, None)
-        self._busy_since.pop(worker, None)
+        self._release(worker)
         self._times.pop(worker, None)
         self._slow.discard(worker)
+
+    def _release(self, worker: Worker) -> None:
+        self.due.discard(worker)
+        self._extended.pop(worker, None)
+        self._busy_since.pop(worker, None)
 
     def ends_at(self, now: float, *, has_gradient: bool) -> float:
         """Return when the round stops waiting. It needs a gradient, so without one, assume that one arrives now."""
@@ -149,11 +159,11 @@ class AutoQuorum:
         # The gap is part of a step's cost. The longer it is, the less a round gains by ending early.
         seconds = patience * (expected + self._gap)
         num_excused = 1 if self._evidence < 0 else 0  # Being late once has been bad luck, and not the batch's fault.
-        deadlines = [
-            self._busy_since.get(worker, self._opened_at) + seconds * _BACKOFF ** max(num_late - num_excused, 0)
-            for worker, num_late in self.due.copy().items()
-        ]
-        return max(deadlines, default=self._opened_at + seconds) - self._gap
+        deadline = self._opened_at + seconds
+        for worker, num_late in self._extended.copy().items():
+            since = self._busy_since.get(worker, self._opened_at)
+            deadline = max(deadline, since + seconds * _BACKOFF ** max(num_late - num_excused, 0))
+        return deadline - self._gap
 
 
 def _longest_worth_waiting_for(times: list[float], gap: float) -> float:

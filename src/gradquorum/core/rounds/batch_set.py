@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import itertools
+import operator
+from bisect import bisect_left
 from collections.abc import Collection, Iterator
 from typing import Annotated
 
@@ -21,8 +22,7 @@ class BatchSet(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     missing: tuple[BatchNumber, ...] = ()
 
     def __post_init__(self) -> None:
-        bounds = (*self.missing, self.stop - 1)
-        if any(lower >= upper for lower, upper in itertools.pairwise(bounds)):
+        if any(map(operator.ge, self.missing, (*self.missing[1:], self.stop - 1))):
             raise ValueError(f"expected ascending batch numbers below {self.stop - 1}, got {self.missing}")
 
     def __len__(self) -> int:
@@ -33,18 +33,18 @@ class BatchSet(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
 
     def absent_below(self, limit: int) -> Iterator[int]:
         """Yield the numbers below `limit` that are not in the set, in ascending order."""
-        yield from (batch for batch in self.missing if batch < limit)
+        yield from self.missing[: bisect_left(self.missing, limit)]
         yield from range(self.stop, limit)
 
     def num_absent_below(self, limit: int) -> int:
         """Return how many numbers `absent_below` would yield."""
-        return sum(batch < limit for batch in self.missing) + max(limit - self.stop, 0)
+        return bisect_left(self.missing, limit) + max(limit - self.stop, 0)
 
     def plus(self, batch: int) -> BatchSet:
         """Return the set with one more number."""
         if batch >= self.stop:
             return BatchSet(batch + 1, (*self.missing, *range(self.stop, batch)))
-        return BatchSet(self.stop, tuple(other for other in self.missing if other != batch))
+        return BatchSet(self.stop, tuple(filter(batch.__ne__, self.missing)))
 
     def minus(self, batches: Collection[int]) -> BatchSet:
         """Return the set without these numbers."""

@@ -29,6 +29,8 @@ class Roster(NamedTuple):
     """The workers that have not joined the current epoch."""
     idle: tuple[int, ...]
     """Those of `absent` whose idle finish has not counted."""
+    deaths: str
+    """The latest few of `dead`, each with what is known of its death."""
 
 
 class Epochs:
@@ -171,4 +173,5 @@ class Epochs:
         absent = tuple(one for one in numbers if one not in is_live)
         if has_timed_out and (dead or absent):
             self._is_interrupted = True
-        return Roster(finished, dead, absent, tuple(one for one in absent if one in self._idle))
+        idle = tuple(one for one in absent if one in self._idle)
+        return Roster(finished, dead, absent, idle, membership.sample(list(membership.dead)[::-1]).describe())

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError, UnavailableError
 from gradquorum.core.inputs.staleness import AbstractStaleness
 from gradquorum.core.rounds.batch_queue import BatchQueue
-from gradquorum.core.rounds.batch_set import BatchSet
+from gradquorum.core.rounds.batch_set import NO_BATCHES
 from gradquorum.core.rounds.log import Log
-from gradquorum.core.rounds.membership import NUM_NAMED, Membership, Sample, Worker, sort_workers
+from gradquorum.core.rounds.membership import Membership, Sample, Worker, sort_workers
 from gradquorum.core.rounds.positions import Positions
 from gradquorum.core.rounds.publication import Publication
 from gradquorum.core.rounds.quorum import LiveQuorum
@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from gradquorum.core.rounds.auto_quorum import AutoQuorum
 
 _USE_THE_QUEUE = "Loop with `for batch in worker.batches()` in every worker, and call sync.run(batches=...)"
+_START_A_NEW_JOB = "To start a new job from a checkpoint, pass its tables as init= to Parameters with a new folder"
+HOW_TO_SKIP = "To skip a batch, apply {} to a group, ([], []) to a sparse accumulator, or zeros to a dense one"
 
 
 class Scheduler:
@@ -48,8 +50,8 @@ class Scheduler:
         """The live workers that have asked the queue for a batch."""
         self._dissenter: Worker | None = None
         """A worker that was refused because it does not use the queue, until the chief is told."""
-        self._departures: dict[Worker, int | None] = {}
-        """The workers that have left since the chief last learned that none was live, each with its batch."""
+        self._departures: set[Worker] = set()
+        """The workers that have left since the chief last learned that none was live."""
 
     # The chief
 
@@ -70,7 +72,7 @@ class Scheduler:
         elif self._users or self.queue.counted:
             return InvalidArgumentError(
                 "expected a chief that calls sync.run(batches=...), because this job takes its batches from the queue, "
-                "got one that waits for rounds or an epoch. Pass the number of batches to train in all"
+                f"got one that waits for rounds or an epoch. Pass the number of batches to train. {_START_A_NEW_JOB}"
             )
         else:
             most = None
@@ -117,18 +119,14 @@ class Scheduler:
             return UnavailableError(f"all {queue.limit} batches have counted", live=membership.num_live, needed=0)
         if log.num_gradients or membership.num_live or membership.num_awaited or not self._departures:
             return None
-        departures, self._departures = self._departures, {}
-        fates: dict[Worker, str | None] = {}
-        for worker, batch in list(departures.items())[-NUM_NAMED:]:
-            fate = "died" if worker in membership.dead else "left"
-            fates[worker] = fate if batch is None else f"{fate} on batch {batch}"
+        left, self._departures = sort_workers(self._departures), set()
         return UnavailableError(
-            f"batches: {num_remaining} of {queue.limit} remain, but no worker is left: "
-            f"{Sample(fates, len(departures)).describe()}. No batch is lost. Look for the workers' errors, start them "
-            "again, and repeat this call. To skip a batch, apply an empty gradient for it",
+            f"batches: {num_remaining} of {queue.limit} remain, but all workers have died or left: "
+            f"{membership.sample(left).describe()}. No batch is lost. Look for the workers' errors, start them again, "
+            f"and repeat this call. {HOW_TO_SKIP}",
             live=0,
             needed=1,
-            left=sort_workers(departures),
+            left=left,
         )
 
     def _why_no_queue(self, what: str) -> InvalidArgumentError | None:
@@ -145,8 +143,7 @@ class Scheduler:
         if any(self._positions.by_worker.values()):
             return InvalidArgumentError(
                 f"{what}: expected a job that has only trained batches of the queue, but this one, or its checkpoint, "
-                f"has gradients from `for step in worker` or begin(). {_USE_THE_QUEUE}. To start at batch 0 with a "
-                "checkpoint's tables, pass them as init= to Parameters with a new checkpoint= folder"
+                f"has gradients from `for step in worker` or begin(). {_USE_THE_QUEUE}. {_START_A_NEW_JOB}"
             )
         return None
 
@@ -165,10 +162,11 @@ class Scheduler:
         if self._auto is not None:
             self._auto.close(monotonic())
 
-    def load(self, counted: BatchSet) -> None:
-        """Continue after these batches."""
-        self.queue.counted = counted
-        self.is_active = self.is_active or bool(counted)
+    def note_load(self) -> None:
+        """Record that a checkpoint has replaced the batches that have counted."""
+        if self._membership.max_quorum is None:  # Such a group has no queue, and may train the tables in any way.
+            self.queue.counted = NO_BATCHES
+        self.is_active = self.is_active or bool(self.queue.counted)
         self.restart_round()
 
     def note_new_chief(self) -> None:
@@ -180,17 +178,20 @@ class Scheduler:
     def join(self, worker: Worker) -> None:
         """Record that a worker has a new handle, which has not asked for a batch."""
         self._users.discard(worker)
-        self._departures.pop(worker, None)
+        self._departures.discard(worker)
         self.queue.end_deal(worker)
 
-    def leave(self, worker: Worker) -> None:
-        """Free the batch of a live worker that is leaving."""
+    def leave(self, worker: Worker, why: str | None) -> str | None:
+        """Free the batch of a live worker that is leaving. Return the reason `why`, with that batch added."""
+        if (batch := self.queue.batch_of(worker)) is not None:
+            why = f"(on batch {batch}) {why or ''}".rstrip()
         if self._membership.max_quorum is not None:
-            self._departures[worker] = self.queue.batch_of(worker)
+            self._departures.add(worker)
         self._users.discard(worker)
         self.queue.end_deal(worker)
         if self._auto is not None:
             self._auto.forget(worker)
+        return why
 
     def use_queue(self, worker: Worker) -> bool:
         """Record that a worker asks for a batch. Return whether that is new.
