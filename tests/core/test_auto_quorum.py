@@ -5,6 +5,7 @@ import itertools
 import math
 from collections import Counter
 from random import Random
+from statistics import fmean
 
 import pytest
 
@@ -24,11 +25,11 @@ NUM_ROUNDS = 120
 class Epoch:
     """Runs a state machine's chief and workers. `seconds_of(worker, batch, draw)` is the time of one try."""
 
-    def __init__(self, monkeypatch, seconds_of, num_workers, *, update_seconds=0.0, max_lag=0):
+    def __init__(self, monkeypatch, seconds_of, num_workers, *, update_seconds=0.0, max_lag=0, seed=0):
         monkeypatch.setattr(scheduler, "monotonic", lambda: self.now)
         self.now, self.rounds, self.num_stale = 0.0, [], Counter()
         self.num_batches = NUM_ROUNDS * num_workers
-        self._seconds_of, self._update_seconds, self._draw = seconds_of, update_seconds, Random(0)
+        self._seconds_of, self._update_seconds, self._draw = seconds_of, update_seconds, Random(seed)
         self._state = AccumulatorState(0, expected_workers=num_workers, max_per_worker=1, staleness=Window(max_lag))
         self._handle = self._state.open()
         self._idle, self._events, self._order = set(range(num_workers)), [], itertools.count()
@@ -114,7 +115,10 @@ def test_equal_workers_lose_no_gradient(epoch, num_workers):
     ],
 )
 def test_epoch_is_as_fast_as_the_lag_allows(epoch, seconds_of, least):
-    speedups = [epoch(seconds_of, num_workers).speedup for num_workers in (4, 16)]
+    speedups = [
+        fmean(epoch(seconds_of, num_workers, seed=seed).speedup for seed in range(num_seeds))
+        for num_workers, num_seeds in [(4, 6), (16, 1)]
+    ]
     assert speedups[0] >= least[0] and speedups[1] >= least[1], speedups
 
 
