@@ -19,20 +19,24 @@ PLACES = {
     "16 on a server": ("server", 16),
     "4 on Ray": ("Ray", 4),
 }
+_MAIN_PATTERNS = list(PATTERNS)[:7]
+"""To save time, only the server also gets the other patterns and `Window`."""
 _POOL_PATTERNS = "equal", "one is 3 times slower", "one is 10 times slower"
 _BATCHES_PER_WORKER = 60
-_SECONDS = 0.02
+_SECONDS = 0.03
 
 
 def compare(column: str, patterns: Collection[str], batches_per_worker: int, seconds: float) -> list[Figure]:
     """Return the speedups over waiting for all, in one of `PLACES`."""
     name, num_workers = PLACES[column]
     figures = []
+    ways = _WAYS if name == "server" else {AUTO: _WAYS[AUTO]}
     with open_place(name, num_workers) as place:
+        time_epoch(place, Job("equal", num_workers, 5 * num_workers, seconds), _WAYS[AUTO])  # This warms up.
         for pattern in patterns:
             job = Job(pattern, num_workers, batches_per_worker * num_workers, seconds)
             waiting = time_epoch(place, job, WAITING_FOR_ALL)
-            for label, way in _WAYS.items():
+            for label, way in ways.items():
                 figures.append(Figure(column, waiting / time_epoch(place, job, way), case=pattern, corner=label))
     return figures
 
@@ -51,8 +55,10 @@ def compare_pool(patterns: Collection[str], batches_per_worker: int, seconds: fl
 def run(options: Options) -> Report:
     size = _BATCHES_PER_WORKER // 4 if options.quick else _BATCHES_PER_WORKER
     has_ray = importlib.util.find_spec("ray") is not None
-    columns = [column for column, (name, _) in PLACES.items() if name != "Ray" or has_ray]
-    figures = [figure for column in columns for figure in compare(column, PATTERNS, size, _SECONDS)]
+    figures = []
+    for column, (name, _) in PLACES.items():
+        if name != "Ray" or has_ray:
+            figures += compare(column, PATTERNS if name == "server" else _MAIN_PATTERNS, size, _SECONDS)
     figures.sort(key=lambda figure: figure.corner != AUTO)
     figures += compare_pool(_POOL_PATTERNS, size, _SECONDS)
     data = {"batches_per_worker": size, "seconds_per_batch": _SECONDS}

@@ -8,12 +8,17 @@ from benchmarks.lagging import benchmark, epochs
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 
-@pytest.mark.parametrize(("column", "patterns"), [("4 threads", benchmark.PATTERNS), ("4 on a server", ["equal"])])
-def test_each_pattern_gets_a_speedup_for_each_way(column, patterns):
+@pytest.mark.parametrize(
+    ("column", "patterns", "ways"),
+    [
+        ("4 threads", benchmark.PATTERNS, [benchmark.AUTO]),
+        ("4 on a server", ["equal"], [benchmark.AUTO, benchmark.WINDOW]),
+    ],
+)
+def test_each_pattern_gets_a_speedup_for_each_way(column, patterns, ways):
     figures = benchmark.compare(column, patterns, 3, 0.0005)
-    assert [(one.case, one.corner) for one in figures if one.median > 0] == [
-        (pattern, way) for pattern in patterns for way in (benchmark.AUTO, benchmark.WINDOW)
-    ]
+    expected = [(pattern, way) for pattern in patterns for way in ways]
+    assert [(one.case, one.corner) for one in figures if one.median > 0] == expected
 
 
 def test_pool_gets_a_speedup():

@@ -177,10 +177,9 @@ def test_dead_workers_batch_goes_to_another_and_the_quorum_shrinks(job, caplog):
     job.run(2)
     assert job.deal(1) == [0]
     job.kill(1)
-    chief = gq.SyncReplicas(job.group, 2, num_workers=2, update=job.params)
     for batch in range(2):
         assert job.train(0) == [batch]
-        assert next(chief.rounds(batches=2, timeout=TIMEOUT)).workers == (0,)
+        assert next(job.sync.rounds(batches=2, timeout=TIMEOUT)).workers == (0,)
     assert job.run(2)
     assert caplog.text.count("these workers have died: 1 (on batch 0). Any live worker trains their batches") == 1
 

@@ -34,10 +34,13 @@ class WorkerMonitor:
         self._dead: tuple[int, ...] = ()
         """The workers that were dead at the last check."""
 
-    def log_losses(self, quorum: LiveQuorum) -> None:
-        """Log the deaths in an epoch or a loop over the queue, or else that the last backup worker is gone."""
+    def log_losses(self, quorum: LiveQuorum, *, is_last: bool = False) -> None:
+        """Log the deaths in an epoch or a loop over the queue, or else that the last backup worker is gone.
+
+        `is_last` says that the loop is ending, so that there may be no later check.
+        """
         now = monotonic()
-        if now - self._checked_at < _CHECK_SECONDS:
+        if now - self._checked_at < _CHECK_SECONDS and not is_last:
             return
         self._checked_at = now
         if quorum.batches is not None:
