@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING
+from typing import Generic, TypeVar
 
 from gradquorum.core.system.locks import AnyLock
 
-if TYPE_CHECKING:
-    from gradquorum.core.rounds.state import AccumulatorState
+State = TypeVar("State")
 
 _MAX_TABLE_ADDRESSES = 256
 
 
-class Hosting:
+class Hosting(Generic[State]):
     """The server's fields of one `AccumulatorState`, whose lock guards them."""
 
     __slots__ = ("_lock", "holders", "table_addresses")
@@ -22,7 +21,7 @@ class Hosting:
         self._lock = lock
         self.table_addresses: deque[str] = deque(maxlen=_MAX_TABLE_ADDRESSES)
         """Where the recent `Parameters` of the group have their tables, oldest first."""
-        self.holders: set[AccumulatorState] | None = None
+        self.holders: set[State] | None = None
         """The server's set of the accumulators that may hold gradients. Each adds itself whenever it gains some."""
 
     def add_table_address(self, address: str) -> list[str]:

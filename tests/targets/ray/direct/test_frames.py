@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from gradquorum.core.dtypes import DTYPE_NAMES, as_dtype
+from gradquorum.core.rounds.batch_set import BatchSet
 from gradquorum.core.rounds.quorum import LiveQuorum
 from gradquorum.core.rounds.records import Summary
 from gradquorum.core.values.norms import Norm
@@ -111,7 +112,7 @@ def test_encoding_does_not_copy_an_array():
         [None],
         Norm(1e300, float("inf")),
         {"emb": 0.1},
-        Summary(3, 2, (2**64 - 1, "7", "wörker"), {"loss": 0.5}, {7: 1, "7": 2}, 0.25),
+        Summary(3, 2, (2**64 - 1, "7", "wörker"), {"loss": 0.5}, {7: 1, "7": 2}, BatchSet(5, (1, 3)), 0.25),
         Summary(3, 1, (7,), is_skipped=True),
         m.Aborted("why", True),
         m.Detached((PLAN,), 2, 5, (0, "a"), (1,), 2.5, {"loss": 0.5}, {0: 1, "a": 2}),
