@@ -15,7 +15,7 @@ import time
 import numpy as np
 
 import gradquorum as gq
-from tests.training.exactly_once import TIMEOUT, Killed
+from tests.training.exactly_once import TIMEOUT, Killed, wait_until
 
 EPOCH_SIZE, NUM_EPOCHS = 47, 4
 NUM_BATCHES = EPOCH_SIZE * NUM_EPOCHS
@@ -57,11 +57,13 @@ def start_task(*arguments):
 
 
 def kill_actor(group, rng):
-    """Kill the coordinator or a shard. Ray restarts it."""
+    """Kill the coordinator or a shard, and wait until Ray has restarted it."""
     import ray
 
     session = group._client._session
+    before = session.incarnation
     ray.kill(rng.choice([session.coordinator, *session.shards]).actor, no_restart=False)
+    wait_until(lambda: group.global_step >= 0 and session.incarnation > before)
 
 
 def lead(target, start, folder, seed, num_rounds_to_live):
