@@ -6,7 +6,7 @@ A worker has one loop at a time. Within the loop's body, a gradient without a na
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Hashable
+from collections.abc import Hashable
 from typing import Protocol
 
 from gradquorum.core.errors import InvalidArgumentError
@@ -34,11 +34,9 @@ class LoopWorker(Protocol):
 
     def _note_receipt(self, receipt: ApplyReceipt) -> None: ...
 
-    def _tensors_of_chief(self) -> frozenset[int] | None: ...
+    def _tensors_of_chief(self) -> frozenset[int]: ...
 
     def _has_chief_here(self) -> bool: ...
-
-    def _set_final_check(self, check: Callable[[LoopWorker], None] | None) -> None: ...
 
 
 class _Bodies(threading.local):

@@ -44,8 +44,8 @@ class AbstractUpdate(ABC):
 
     params: Any = None
     """The current parameters, or None if a user's function manages them."""
-    tensor_ids: frozenset[int] | None = None
-    """The `id` of each PyTorch tensor that this updates, or None if that is unknown."""
+    tensor_ids: frozenset[int] = frozenset()
+    """The `id` of each PyTorch tensor that this is known to update."""
 
     @abstractmethod
     def __call__(self, gradient: Any, step: int) -> None:

@@ -13,7 +13,6 @@ from tests.support import TIMEOUT
 
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
-following = pytest.importorskip("gradquorum.torch.replicas.following")
 pytestmark = pytest.mark.linux
 
 NUM_STEPS = 30
@@ -56,7 +55,7 @@ def models(request, chief_elsewhere):
 
 @pytest.mark.parametrize("through", ["worker", "group"])
 def test_private_parameters_that_never_change_raise(models, through):
-    with pytest.raises(gq.InvalidArgumentError, match=r"29 steps have changed none.*share_memory"):
+    with pytest.raises(gq.InvalidArgumentError, match=r"20 steps have changed none.*share_memory"):
         train(*models, through=through)
 
 
@@ -69,31 +68,27 @@ def test_private_parameters_raise_even_if_something_else_refers_to_their_memory(
     del kept
 
 
-def test_private_parameters_raise_before_a_long_loop_ends(models, monkeypatch):
-    monkeypatch.setattr(following, "MAX_UNCHANGED_STEPS", 25)
-    with pytest.raises(gq.InvalidArgumentError, match="25 steps have changed none"):
-        train(*models)
-
-
-def test_thread_with_a_deep_copy_raises_in_the_chief(run_thread):
+@pytest.mark.parametrize("has_optimizer", [False, True])
+def test_thread_with_a_deep_copy_raises_in_the_chief(run_thread, has_optimizer):
     def work(own):
         with sync.worker(0) as worker:
-            for _ in itertools.islice(worker, NUM_STEPS):
+            for _ in worker:
                 own.zero_grad()
                 (own.weight - 1).square().sum().backward()
                 gqt.apply_grad(worker, own)
 
     model = torch.nn.Linear(1, 1, bias=False)
     group = gq.AccumulatorGroup(gqt.module_specs(model), expected_workers=1, max_per_worker=1)
-    with gq.SyncReplicas(group, 1, num_workers=1, update=torch.optim.SGD(model.named_parameters(), 0.1)) as sync:
+    update = torch.optim.SGD(model.named_parameters(), 0.1) if has_optimizer else lambda gradients: None
+    with gq.SyncReplicas(group, 1, num_workers=1, update=update) as sync:
         working = run_thread(work, copy.deepcopy(model))
         with pytest.raises(gq.InvalidArgumentError, match=r"For threads, set each parameter's \.data"):
-            sync.run(None, timeout=TIMEOUT)
+            sync.run(200, timeout=TIMEOUT)
     assert isinstance(working.error(), gq.InvalidArgumentError)
 
 
 @pytest.mark.parametrize("has_optimizer", [False, True])
-def test_thread_may_use_the_own_model_of_a_chief_that_only_collects_gradients(run_thread, caplog, has_optimizer):
+def test_thread_may_use_the_own_model_of_a_chief_that_only_collects_gradients(run_thread, has_optimizer):
     class Collector(torch.optim.SGD):
         def step(self):
             pass
@@ -102,7 +97,8 @@ def test_thread_may_use_the_own_model_of_a_chief_that_only_collects_gradients(ru
         with sync.worker(0) as worker:
             for _ in itertools.islice(worker, NUM_STEPS):
                 model.weight.grad = torch.ones(1, 1)
-                gqt.apply_grad(worker, model, wait=True)
+                # A function does not show which parameters it updates, so the worker must pass `.grad`.
+                gqt.apply_grad(worker, model if has_optimizer else {"weight": model.weight.grad}, wait=True)
 
     model = torch.nn.Linear(1, 1, bias=False)
     group = gq.AccumulatorGroup(gqt.module_specs(model), expected_workers=1, max_per_worker=1)
@@ -111,7 +107,6 @@ def test_thread_may_use_the_own_model_of_a_chief_that_only_collects_gradients(ru
         working = run_thread(work)
         assert sync.run(None, timeout=TIMEOUT) == NUM_STEPS
     working.result()
-    assert ("a private copy" in caplog.text) != has_optimizer
 
 
 def test_thread_may_use_the_chiefs_own_model_at_a_rate_of_zero():
@@ -154,13 +149,15 @@ def test_worker_may_copy_the_weights_even_at_a_rate_of_zero(models, how, lr):
     assert train(*models, FOLLOWERS[how], lr=lr) == NUM_STEPS
 
 
-@pytest.mark.parametrize("warm_up", [0, 25])
-def test_worker_may_copy_the_weights_through_data(models, warm_up):
-    assert train(*models, lambda own, chief: own.data.copy_(chief), warm_up=warm_up) == NUM_STEPS
+@pytest.mark.parametrize(("warm_up", "through"), [(0, "worker"), (15, "worker"), (25, "grad")])
+def test_worker_may_copy_the_weights_through_data(models, warm_up, through):
+    assert train(*models, lambda own, chief: own.data.copy_(chief), warm_up=warm_up, through=through) == NUM_STEPS
 
 
-def test_worker_may_copy_the_weights_only_every_25_steps(models):
-    assert train(*models, FOLLOWERS["copy_"], every=25) == NUM_STEPS
+def test_worker_that_copies_the_weights_only_every_25_steps_passes_its_gradients(models):
+    with pytest.raises(gq.InvalidArgumentError, match=r"pass each one's \.grad"):
+        train(*models, FOLLOWERS["copy_"], every=25)
+    assert train(*models, FOLLOWERS["copy_"], every=25, through="grad") == NUM_STEPS
 
 
 def test_shared_parameters_may_stay_the_same(models):
@@ -194,15 +191,19 @@ with gq.Server() as server:
     with gq.SyncReplicas(group, 1, num_workers=1, update=optimizer) as sync:
         child = fork.Process(target=work, args=(sync, model, errors))
         child.start()
-        sync.run(100, timeout=60)
+        try:
+            sync.run(200, timeout=60)
+        except gq.UnavailableError:
+            print("the chief stopped at step", group.global_step)
     child.join()
 print(errors.get())
 """
 
 
 @pytest.mark.long
-def test_forked_worker_without_shared_memory_raises():
-    assert "share_memory()" in run_python("-c", FORKED, preload=TORCH).stdout
+def test_forked_worker_without_shared_memory_stops_the_chief():
+    printed = run_python("-c", FORKED, preload=TORCH).stdout
+    assert "the chief stopped at step 20\n" in printed and "share_memory()" in printed
 
 
 RESTARTED = """

@@ -6,7 +6,6 @@ a fork without ``share_memory()``, would compute every gradient from the initial
 
 from __future__ import annotations
 
-import logging
 import weakref
 from collections.abc import Iterable
 from typing import TypeGuard
@@ -20,12 +19,8 @@ from gradquorum.core.system.mappings import is_in_shared_mapping
 from gradquorum.torch import _compat
 from gradquorum.torch.tensors import address_of
 
-MAX_UNCHANGED_STEPS = 1000
-"""The number of steps in which a worker's private parameters may all stay the same. It may refresh them that seldom."""
-_MIN_STEPS = 20
-"""After this many steps without a change, the worker's end raises too."""
-
-_logger = logging.getLogger("gradquorum")
+_NUM_STEPS = 20
+"""A worker raises if this many steps have changed none of its private parameters."""
 
 
 class _Sample:
@@ -68,36 +63,22 @@ class _Probe:
             return False
         self._num_steps += worker.step != self._step
         self._step = worker.step
-        if self._num_steps >= MAX_UNCHANGED_STEPS:
-            self.raise_if_frozen(worker)
-            return False
-        return self._num_steps != _MIN_STEPS or self._is_frozen(worker)
-
-    def _is_frozen(self, worker: LoopWorker) -> bool:
-        is_here = worker._has_chief_here()
-        updated = (worker._tensors_of_chief() if is_here else None) or ()
-        if any(id(sample.parameter()) in updated for sample in self._samples):
-            return False
-        return all(not sample.is_marked() and sample.is_frozen(is_here) for sample in self._samples)
-
-    def raise_if_frozen(self, worker: LoopWorker) -> None:
-        """Raise if enough steps have shown that the parameters do not follow the chief."""
-        if self._num_steps < _MIN_STEPS or not self._is_frozen(worker):
-            return
-        if worker._has_chief_here() and worker._tensors_of_chief() is None:
-            # This may be the chief's own model, and the program's own update may only collect the gradients.
-            _logger.warning(
-                "grad: %d steps have changed none of this worker's parameters. If they are a private copy of the "
-                "chief's, set each one's .data to that of the chief's parameter",
-                self._num_steps,
-            )
-        else:
+        if self._num_steps < _NUM_STEPS:
+            return True
+        if self._is_frozen(worker):
             raise InvalidArgumentError(
                 "grad: expected parameters that follow the chief's updates, but this worker's are not shared, and "
                 f"{self._num_steps} steps have changed none of them. For processes, call model.share_memory() before "
                 "you start them. For threads, set each parameter's .data to that of the chief's parameter. If they are "
                 "meant to stay fixed that long, pass each one's .grad"
             )
+        return False
+
+    def _is_frozen(self, worker: LoopWorker) -> bool:
+        is_here = worker._has_chief_here()
+        if is_here and any(id(sample.parameter()) in worker._tensors_of_chief() for sample in self._samples):
+            return False
+        return all(sample.is_frozen(is_here) for sample in self._samples)
 
 
 _probes: weakref.WeakKeyDictionary[LoopWorker, _Probe | None] = weakref.WeakKeyDictionary()
@@ -113,10 +94,8 @@ def check_follows_chief(receiver: object, given: Iterable[object]) -> None:
         probe = _probes[worker]
     except KeyError:
         probe = _probes[worker] = _Probe([one for one in given if isinstance(one, torch.nn.Parameter)], worker.step)
-        worker._set_final_check(probe.raise_if_frozen)
     if probe is not None and not probe.check(worker):
         _probes[worker] = None
-        worker._set_final_check(None)
 
 
 def _marks_of(parameter: torch.Tensor) -> tuple[type, int, int]:
