@@ -1,6 +1,7 @@
 """The `state_dict` of a keyed table works until the table changes, and then raises or saves the current rows."""
 
 import argparse
+import collections
 import copy
 import gc
 import threading
@@ -163,6 +164,63 @@ def test_background_copy_works_although_a_step_overtakes_it(read):
         READS[read](state)
 
 
+def test_background_save_writes_the_new_state_dicts_that_it_was_given():
+    model, optimizer, step = start_adagrad()
+    with running_thread() as thread:
+        for new_id in 20, 21:
+            step(keeping.IDS)
+            state = {"model": model[0].state_dict(), "optimizer": optimizer.state_dict()["state"][0]}
+            given = copy.deepcopy(state)
+            step(torch.tensor([1, new_id]))
+            saved = thread.submit(keeping.saved, state).result()
+            for part in state:
+                keeping.assert_same(saved[part], given[part])
+
+
+@pytest.mark.parametrize("read", READS)
+def test_thread_that_rereads_a_state_dict_after_a_step_raises(read):
+    model, step = start()
+    state = model[0].state_dict()
+    with running_thread() as thread:
+        step()
+        thread.submit(READS[read], state).result()
+        step()
+        with outdated():
+            thread.submit(READS[read], state).result()
+
+
+@pytest.mark.parametrize("is_first_overtaken", [False, True])
+def test_thread_that_saves_a_state_dict_again_gets_the_current_rows(is_first_overtaken):
+    model, step = start()
+    state = model.state_dict()
+    with running_thread() as thread:
+        if is_first_overtaken:
+            step()
+        thread.submit(keeping.saved, state).result()
+        step()
+        keeping.assert_same(thread.submit(keeping.saved, state).result(), model.state_dict())
+
+
+def test_each_of_two_threads_reads_an_outdated_state_dict_once():
+    model, step = start()
+    state, snapshot = model[0].state_dict(), copy.deepcopy(model[0].state_dict())
+    with running_thread() as first, running_thread() as second:
+        for thread in first, second:
+            step()
+            keeping.assert_same(thread.submit(copy.deepcopy, state).result(), snapshot)
+
+
+def test_search_for_tied_tensors_does_not_use_up_a_threads_read():
+    model, step = start()
+    rows = model.state_dict()["0.weight"]
+    expected = rows.clone()
+    with running_thread() as thread:
+        step()
+        thread.submit(lambda: rows.untyped_storage().data_ptr()).result()
+        step()
+        assert thread.submit(torch.clone, rows).result().equal(expected)
+
+
 def test_step_waits_for_a_thread_that_is_copying_the_tensor():
     model, step = start()
     has_begun, may_finish = threading.Event(), threading.Event()
@@ -258,9 +316,50 @@ def test_current_ids_are_not_saved_beside_converted_rows():
         keeping.saved(kept)
 
 
-def test_failed_save_of_a_record_leaves_the_earlier_file(tmp_path):
+class Plain:
+    def __init__(self, state):
+        self.state = state
+
+
+class Slotted:
+    __slots__ = ("state",)
+    __init__ = Plain.__init__
+
+
+class Forgetful(Plain):
+    def __getstate__(self):
+        return {"state": None}
+
+
+HOLDERS = {
+    "record": lambda state: argparse.Namespace(state=state),
+    "object": Plain,
+    "slots": Slotted,
+    "deque": lambda state: Plain(collections.deque([state])),
+}
+
+
+def test_state_dict_in_a_plain_object_is_saved_with_the_current_rows(tmp_path):
     table, step = start_numbered()
-    kept = argparse.Namespace(rows=table.state_dict()["weight"])
+    kept = Plain(table.state_dict())
+    torch.save(kept, path := tmp_path / "model.pt")
+    step(5, 6)
+    torch.save(obj=kept, f=path)
+    keeping.assert_same(torch.load(path, weights_only=False).state, table.state_dict())
+
+
+def test_object_that_omits_its_outdated_copy_can_be_saved(tmp_path):
+    table, step = start_numbered()
+    kept = Forgetful(table.state_dict()["weight"])
+    step(5, 6)
+    torch.save(kept, path := tmp_path / "model.pt")
+    assert torch.load(path, weights_only=False).state is None
+
+
+@pytest.mark.parametrize("holder", HOLDERS)
+def test_failed_save_of_any_object_leaves_the_earlier_file(tmp_path, holder):
+    table, step = start_numbered()
+    kept = HOLDERS[holder](table.state_dict()["weight"])
     torch.save(kept, path := tmp_path / "model.pt")
     before = path.read_bytes()
     step(5, 6)
@@ -339,7 +438,7 @@ def test_loaded_optimizer_state_outlives_a_step_of_its_source():
     _, other, _ = start_adagrad()
     other.load_state_dict(state)
     step(keeping.IDS)
-    assert other.state_dict()["state"][0]["sum"].equal(expected["sum"])
+    keeping.assert_same(other.state_dict()["state"][0], expected)
 
 
 def test_tied_tables_load_their_own_state_dict():

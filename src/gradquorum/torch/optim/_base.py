@@ -185,10 +185,15 @@ class FusedOptimizer(_Base):
 
     def _expiring(self, weight: KeyedWeight, state: dict[str, Any]) -> dict[str, Any]:
         """Return a keyed table's state with tensors that expire, so that they never disagree with the step count."""
-        names = "ids", *self._stepper_class.rule.state_names
-        entries = {
-            name: one.data for name, one in state.items() if name in names and type(one) is Tensor and one.is_cpu
-        }
+        names = "ids", "step", *self._stepper_class.rule.state_names
+
+        def entries_of(state: dict[str, Any]) -> dict[str, Tensor]:
+            found = {name: one.data for name in names if type(one := state.get(name)) is Tensor and one.is_cpu}
+            if "step" in found:  # Each step increments this tensor in place, while the others are copies.
+                found["step"] = found["step"].clone()
+            return found
+
+        entries = entries_of(state)
         optimizer_reference, weight_reference = weakref.ref(self), weakref.ref(weight)
         # A state from before the first step has no entry for the ids, and a count that is no tensor stays behind.
         can_follow = "ids" in entries and not isinstance(state.get("step"), int)
@@ -197,8 +202,7 @@ class FusedOptimizer(_Base):
             optimizer, table = optimizer_reference(), weight_reference()
             if optimizer is None or table is None or not can_follow:
                 return {}
-            current = FusedOptimizer._saved_state(optimizer, table, optimizer.state.get(table, {}))
-            return {name: current[name] for name in names if name in current}
+            return entries_of(FusedOptimizer._saved_state(optimizer, table, optimizer.state.get(table, {})))
 
         weight.own.copies.add_optimizer_state(entries, read)
         return state | entries
@@ -207,6 +211,8 @@ class FusedOptimizer(_Base):
         """Load the ids of a parameter's saved state, and the entries that have their own dtype."""
         if is_keyed(parameter):  # The saved tensors may expire with another table, but their `data` does not.
             saved = {name: one.data if type(one) is Tensor else one for name, one in saved.items()}
+            if type(saved.get("step")) is Tensor:
+                self.state[parameter]["step"] = saved["step"].clone()
         if "ids" in saved:
             self.state[parameter]["ids"] = saved["ids"]
         for name, dtype in self._state_dtypes(parameter).items():

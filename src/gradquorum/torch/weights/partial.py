@@ -6,10 +6,10 @@ import dataclasses
 import functools
 import hashlib
 import threading
+import weakref
 from collections.abc import Callable, Container, Mapping, Sequence
 from contextvars import ContextVar
-from types import MappingProxyType
-from typing import Any, NamedTuple, NoReturn, Protocol, Self, SupportsIndex
+from typing import Any, ClassVar, NamedTuple, NoReturn, Protocol, Self, SupportsIndex
 
 import torch
 import torch.distributed as dist
@@ -57,13 +57,34 @@ class InMemory(NamedTuple):
 Reader = Callable[[], Mapping[str, Tensor]]
 """Returns the current values of a keyed table's entries in a `state_dict`, by key. It returns none if they are gone."""
 
-CURRENT_VALUES: ContextVar[Mapping[Outdated, Tensor]] = ContextVar("current_values", default=MappingProxyType({}))
-"""What the running `torch.save` writes in place of some expired copies."""
+
+class Save(NamedTuple):
+    """A running `torch.save`. It reads all copies as of its start, so a step cannot break it."""
+
+    num_changes: int
+    """The value of `Outdated.num_changes` at its start."""
+    current: dict[Outdated, Tensor]
+    """What it writes in place of some expired copies."""
+
+
+RUNNING_SAVE: ContextVar[Save | None] = ContextVar("running_save", default=None)
+
+
+class _ThisThread(threading.local):
+    def __init__(self) -> None:
+        self.read_at: weakref.WeakKeyDictionary[torch.UntypedStorage, int] = weakref.WeakKeyDictionary()
+        """By a copy's storage, the value of `Outdated.num_changes` when this thread read it."""
+
+
+this_thread = _ThisThread()
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class Outdated:
     """What an expired copy can still do."""
+
+    num_changes: ClassVar[int] = 0
+    """How often any table has changed."""
 
     values: Tensor
     trainer: threading.Thread
@@ -74,12 +95,23 @@ class Outdated:
     read_current: Reader | None
 
     def read(self) -> Tensor | None:
-        """Return the values for this thread, or None. A background thread may have got the copy when it was current."""
-        if (current := CURRENT_VALUES.get().get(self)) is not None:
-            return current
+        """Return the values for this thread, or None.
+
+        A background thread may have got the copy when it was current. But if it reads the copy again after a change,
+        it expects the copy to follow the model.
+        """
+        save = RUNNING_SAVE.get()
+        if save is not None and self in save.current:
+            return save.current[self]
+        now = Outdated.num_changes if save is None else save.num_changes
+        if self.is_for_this_thread() and this_thread.read_at.setdefault(self.values.untyped_storage(), now) == now:
+            return self.values
+        return None
+
+    def is_for_this_thread(self) -> bool:
+        """Return whether this is a background thread that was running when the copy expired."""
         reader = threading.current_thread()
-        is_background = reader in self.others and (self.trainer.is_alive() or reader is not threading.main_thread())
-        return self.values if is_background else None
+        return reader in self.others and (self.trainer.is_alive() or reader is not threading.main_thread())
 
 
 class PartialTensor(Tensor):
@@ -219,6 +251,9 @@ class PartialTensor(Tensor):
 
     def untyped_storage(self) -> torch.UntypedStorage:
         """Return the storage of the rows."""
+        # This is not a read yet: safetensors looks for tied tensors well before it writes them.
+        if self.outdated and self.outdated.is_for_this_thread():
+            return self.outdated.values.untyped_storage()
         return self._memory("untyped_storage").untyped_storage()
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
