@@ -105,15 +105,8 @@ def test_late_replica_contributes_to_every_round_by_default(v1, gqtf, program, q
     sync = gqtf.SyncReplicasOptimizer(program.sgd, 2, sparse_reduction_type="SUM")
     train = sync.minimize(v1.gather(program.table, [row]), program.step)
 
-    # As in TensorFlow, any replica may take a token. So one that is slow to take its own could be overtaken.
-    have_tokens = threading.Barrier(2, timeout=TIMEOUT)
-
     def work(index):
-        steps = []
-        for _ in range(20):
-            steps.append(session.run(train, {row: index}))
-            have_tokens.wait()
-        return steps
+        return [session.run(train, {row: index}) for _ in range(20)]
 
     with ThreadPoolExecutor(1) as threads, program.session(sync, num_tokens=-1) as session:
         punctual = threads.submit(work, 0)
@@ -122,6 +115,33 @@ def test_late_replica_contributes_to_every_round_by_default(v1, gqtf, program, q
         assert work(1) == punctual.result(TIMEOUT) == list(range(1, 21))
         assert session.run(program.table).tolist() == [-20, -20, 0]
     assert "pass their number as total_num_replicas" in caplog.text
+
+
+def test_fast_replica_cannot_take_the_token_of_a_slow_one(v1, gqtf, program, quick_watchdog, caplog, monkeypatch):
+    sync = gqtf.SyncReplicasOptimizer(program.sgd, 2)
+    fast = sync.minimize(program.loss, program.step)
+    go_on, dequeue = threading.Event(), v1.QueueBase.dequeue
+
+    def dequeue_late(queue):
+        with v1.control_dependencies([v1.numpy_function(lambda: go_on.wait(TIMEOUT), [], v1.bool)]):
+            return dequeue(queue)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(v1.QueueBase, "dequeue", dequeue_late)
+        slow = sync.minimize(program.loss, program.step)
+
+    with ThreadPoolExecutor(2) as threads, program.session(sync, num_tokens=-1) as session:
+        for step in 1, 3:
+            go_on.clear()
+            late = threads.submit(session.run, slow)
+            assert session.run(fast) == step
+            early = threads.submit(session.run, fast)
+            caplog.clear()
+            wait_until(lambda: early.done() or caplog.text.count("has 1 of 2 gradients") > 2)  # noqa: B023
+            go_on.set()
+            assert not early.done()
+            assert late.result(TIMEOUT) == step
+            assert session.run(slow) == early.result(TIMEOUT) == step + 1
 
 
 def test_single_replica_fills_its_rounds_by_default(gqtf, program):

@@ -11,6 +11,9 @@ The chief takes tickets from the gate, updates the variables with those tickets'
 holds a lock. The global step cannot serve as the round number: restoring a checkpoint can lower it, and two optimizers
 may share one global step.
 
+As in `session/protocol.py`, the rounds alternate between a pair of token queues, unless there are backup workers or
+spare tokens.
+
 Failures are handled as follows:
 
 * A worker dies before step 2. Its ticket is never taken, and the next update frees what it staged.
@@ -24,8 +27,8 @@ Failures are handled as follows:
   job does this. So a program that is run again waits for its workers, whatever its last run did.
 * A new chief starts. It skips to a new round, and empties the gate. It must release the steps of earlier rounds, but
   cannot know how many there are, and a spare token would let a worker run ahead and lose its gradients. So there are
-  two token queues, which swap roles. The *current* queue starts empty. Steps of earlier rounds use the *retired* queue,
-  and put their token back.
+  two pairs of queues, which swap roles. The *current* pair starts empty. Steps of earlier rounds use the *retired*
+  pair, and put their token back.
 * A server dies while the chief waits. The chief pings each server every second, and passes the error to the
   session's `tf.train.Coordinator`.
 * The chief fails. It records its error on the global step's server if it can, and its heartbeat stops. Workers log
@@ -84,13 +87,16 @@ class _Field(enum.IntEnum):
     HAS_FAILED = 5
     HEARTBEAT = 6
     """The chief increments this every second while it runs the updates."""
-    CURRENT_QUEUE = 7
-    """The index of the current token queue, 0 or 1."""
+    CURRENT_PAIR = 7
+    """The index of the current pair of token queues, 0 or 1."""
     JOB_ROUND = 8
     """The round with which the current job began. A job lasts through restarts, until a chief ends the training."""
     NUM_EARLIER_JOBS = 9
     ENDED_BY = 10
     """The key of the process that last ended a job."""
+    PARITY = 11
+    """The index of the current queue within its pair, 0 or 1."""
+    HAS_SPARES = 12
 
 
 class Status(NamedTuple):
@@ -147,9 +153,9 @@ class ClusterRound:
             self._gate = self._open_gate()
             self._queues = [
                 tf.queue.FIFOQueue(-1, tf.int64, [[2]], shared_name=f"{name}/tokens/{index}", name="tokens")
-                for index in range(2)
+                for index in range(4)
             ]
-            self.tokens = self._current_queue()
+            self.tokens = self._queue(*self._read(_Field.CURRENT_PAIR, _Field.PARITY))
             # This queue counts the workers that have left the current job.
             self._departures = tf.queue.FIFOQueue(-1, tf.bool, [[]], shared_name=f"{name}/departures")
             # This queue is always empty. Dequeuing from it after it is closed is how we raise OutOfRangeError.
@@ -193,10 +199,12 @@ class ClusterRound:
             with on_device(self._server):
                 ticket, round_ = tf.unstack(header)
                 with tf.control_dependencies(staged):
+                    (parity,) = self._read(_Field.PARITY)  # Read it first, because this step may fill the round.
+                with tf.control_dependencies([parity]):
                     submitted = self._submit(ticket, round_)
                     recorded = _insert(self._left_in_round, self._incarnation, _TRAINING)
                 with tf.control_dependencies([submitted, recorded]):
-                    token = self._wait_for_token(round_)
+                    token = self._wait_for_token(round_, parity)
             with on_device(self._worker):
                 advanced = self._local_round.scatter_max(tf.IndexedSlices(token[:1], tf.constant([0])))
                 return self._set_local_step(token, advanced.op)
@@ -228,13 +236,15 @@ class ClusterRound:
     def abort(self) -> tf.Operation:
         """Build an operation that makes all waiting steps raise the failure that `fail` has recorded."""
         with on_device(self._server):
-            return _enqueue(self._current_queue(), _end_token(), 1)
+            return self._enqueue_in_pair(*self._read(_Field.CURRENT_PAIR), _end_token(), 1)
 
     def add_tokens(self, number: tf.Tensor | int) -> tf.Operation:
-        """Build an operation that enqueues `number` tokens for the current round."""
+        """Build an operation that enqueues `number` spare tokens for the current round."""
         with on_device(self._server):
-            round_, current = self._read(_Field.ROUND, _Field.CURRENT_QUEUE)
-            return _enqueue(self._queue(current), tf.stack([round_, self._step()]), number)
+            recorded = only_if(tf.greater(number, 0), lambda: self._write({_Field.HAS_SPARES: 1}))
+            with tf.control_dependencies([recorded]):
+                round_, current = self._read(_Field.ROUND, _Field.CURRENT_PAIR)
+                return self._enqueue_in_pair(current, tf.stack([round_, self._step()]), number)
 
     # The chief
 
@@ -254,14 +264,17 @@ class ClusterRound:
     def publish(self) -> tf.Operation:
         """Build the end of an update, which opens the next round. Call this after `take`."""
         with on_device(self._server):
-            (round_,) = self._read(_Field.ROUND)
+            round_, parity, has_spares = self._read(_Field.ROUND, _Field.PARITY, _Field.HAS_SPARES)
+            alternates = tf.equal(has_spares, 0) & (self.num_tokens == self.num_required)
+            next_parity = tf.where(alternates, 1 - parity, parity)
             with tf.control_dependencies([area.cleared for area in self._areas]):
-                opened = self._write({_Field.ROUND: round_ + 1})
+                opened = self._write({_Field.ROUND: round_ + 1, _Field.PARITY: next_parity})
                 # The gate's own step counter must equal the round number. `take_grad` has already advanced the counter,
                 # unless a new chief has started during the update.
                 aligned = self._gate.set_global_step(round_ + 1)
             with tf.control_dependencies([opened, aligned]):
-                return self.add_tokens(self.num_tokens)
+                round_, current = self._read(_Field.ROUND, _Field.CURRENT_PAIR)
+                return _enqueue(self._queue(current, parity), tf.stack([round_, self._step()]), self.num_tokens)
 
     def heartbeat(self) -> tf.Operation:
         """Build an operation that tells the workers that the chief is alive."""
@@ -308,7 +321,7 @@ class ClusterRound:
         with on_device(self._server):
             recorded = self._write({_Field.HAS_ENDED: 1, _Field.ENDED_BY: _process_key()})
             with tf.control_dependencies([self._end.close(cancel_pending_enqueues=True), recorded]):
-                return _enqueue(self._current_queue(), _end_token(), self.num_tokens)
+                return self._enqueue_in_pair(*self._read(_Field.CURRENT_PAIR), _end_token(), self.num_tokens)
 
     # Helpers, whose operations are placed on the caller's device
 
@@ -334,14 +347,14 @@ class ClusterRound:
 
     def _restart(self) -> tf.Operation:
         """Drop an earlier chief's gradients and tokens, and unblock the workers that waited for it."""
-        fields = self._read(_Field.ROUND, _Field.CURRENT_QUEUE, _Field.HAS_ENDED, _Field.JOB_ROUND)
+        fields = self._read(_Field.ROUND, _Field.CURRENT_PAIR, _Field.HAS_ENDED, _Field.JOB_ROUND)
         round_, retired, has_ended, job_round = fields
         with tf.control_dependencies([self._gate.set_global_step(round_ + 1)]):
             filled = self._submit(_NO_TICKET, NEVER_STALE)  # This keeps the next `take_grad` from blocking.
         with tf.control_dependencies([filled]):
             emptied = [
                 self._gate.take_grad(1).indices,
-                _drain(self._queue(1 - retired)),
+                *(_drain(self._queue(1 - retired, parity)) for parity in range(2)),
                 only_if(has_ended > 0, lambda: _drain(self._departures)),
             ]
         with tf.control_dependencies(emptied):
@@ -351,14 +364,15 @@ class ClusterRound:
                 _Field.FIRST_ROUND: first,
                 _Field.FIRST_STEP: self._step(),
                 _Field.JOB_ROUND: tf.where(has_ended > 0, first, job_round),
-                _Field.CURRENT_QUEUE: 1 - retired,
+                _Field.CURRENT_PAIR: 1 - retired,
+                _Field.HAS_SPARES: 0,
                 _Field.NUM_EARLIER_JOBS: self._read(_Field.NUM_EARLIER_JOBS)[0] + has_ended,
             }
             opened = self._write(start | {_Field.HAS_ENDED: 0, _Field.HAS_FAILED: 0, _Field.HEARTBEAT: 0})
             # Setting the gate's step again keeps it equal to the round if two chiefs start at once.
             aligned = self._gate.set_global_step(first)
         with tf.control_dependencies([opened, aligned]):
-            released = _enqueue(self._queue(retired), tf.stack([round_, self._step()]), self.num_tokens)
+            released = self._enqueue_in_pair(retired, tf.stack([round_, self._step()]), self.num_tokens)
             # The remaining workers still need the tokens of those that have left.
             return tf.group(released, self.add_tokens(self._departures.size()))
 
@@ -369,10 +383,10 @@ class ClusterRound:
         with tf.control_dependencies([only_if(tf.equal(tickets[0], _NO_TICKET), self._end.dequeue)]):
             return tf.ensure_shape(tickets, [self.num_required])
 
-    def _wait_for_token(self, round_: tf.Tensor) -> tf.Tensor:
+    def _wait_for_token(self, round_: tf.Tensor, parity: tf.Tensor) -> tf.Tensor:
         """Dequeue the token for a step that has submitted gradients for `round_`."""
-        first_round, current = self._read(_Field.FIRST_ROUND, _Field.CURRENT_QUEUE)
-        queue = self._queue(tf.where(round_ < first_round, 1 - current, current))
+        first_round, current = self._read(_Field.FIRST_ROUND, _Field.CURRENT_PAIR)
+        queue = self._queue(tf.where(round_ < first_round, 1 - current, current), parity)
         token = queue.dequeue()
         with tf.control_dependencies([token]):  # A new chief may have started during the wait.
             fields = self._read(_Field.FIRST_ROUND, _Field.FIRST_STEP, _Field.HAS_ENDED, _Field.HAS_FAILED)
@@ -388,7 +402,7 @@ class ClusterRound:
         with tf.control_dependencies([only_if(must_stop | (round_ < first_round), lambda: queue.enqueue([token]))]):
             checked = only_if(must_stop, stop)
         with tf.control_dependencies([checked]):
-            # A token from the retired queue stands for the current chief's first round and step.
+            # A token from the retired pair stands for the current chief's first round and step.
             return tf.where(token[0] < first_round, tf.stack([first_round, first_step]), token)
 
     def _open_gate(self) -> SparseKernel:
@@ -413,11 +427,12 @@ class ClusterRound:
         with tf.control_dependencies([self.local_step.assign(step), set_round]):
             return tf.identity(step)
 
-    def _queue(self, index: tf.Tensor) -> tf.queue.QueueBase:
-        return tf.queue.QueueBase.from_list(index, self._queues)
+    def _queue(self, pair: tf.Tensor, parity: tf.Tensor | int) -> tf.queue.QueueBase:
+        return tf.queue.QueueBase.from_list(2 * pair + parity, self._queues)
 
-    def _current_queue(self) -> tf.queue.QueueBase:
-        return self._queue(*self._read(_Field.CURRENT_QUEUE))
+    def _enqueue_in_pair(self, pair: tf.Tensor, token: tf.Tensor, number: tf.Tensor | int) -> tf.Operation:
+        """Enqueue `number` tokens in both queues of a pair, as steps may wait on either."""
+        return tf.group([_enqueue(self._queue(pair, parity), token, number) for parity in range(2)])
 
     def _step(self) -> tf.Tensor:
         return tf.cast(read_step(self._global_step), tf.int64)

@@ -10,6 +10,9 @@ Rounds are numbered from 0 in each session. A replica's step goes like this:
 
 The chief waits for the arrivals, takes the means, updates the variables and enqueues tokens.
 All waiting happens on queues, so closing the queues unblocks every thread.
+
+Without backup replicas or spare tokens, the rounds alternate between two token queues. With one queue, a fast replica's
+next step could take the token of a slow one, which would then be left with steps that fill no round.
 """
 
 from __future__ import annotations
@@ -48,9 +51,9 @@ class SessionRound:
             `SyncReplicasOptimizer`. The hook or the runner runs the updates in a background thread.
         sessions_with_chief: the sessions in which the chief's `QueueRunner` has been started.
         replicas: the replicas whose steps use this round.
-        tokens: the queue of tokens. Each holds a round number and the global step.
+        tokens: the current queue of tokens. Each holds a round number and the global step.
         count: the number of gradients that are waiting for the next update.
-        initializer: resets the counts of gradients and updates, and each accumulator's round number, to 0.
+        initializer: resets the counts, the parity and each accumulator's round number to 0.
     """
 
     def __init__(self, spec: ReplicaSpec) -> None:
@@ -67,10 +70,14 @@ class SessionRound:
         self._num_accepted = local_variable("num_accepted", 0, tf.int64)
         self._num_updates = local_variable("num_updates", 0, tf.int64)
         self._arrivals = tf.queue.FIFOQueue(-1, [tf.bool], [[]], name="arrivals")
-        self.tokens = tf.queue.FIFOQueue(-1, [tf.int64, tf.int64], [[], []], name="tokens")
+        self._queues = [tf.queue.FIFOQueue(-1, [tf.int64, tf.int64], [[], []], name="tokens") for _ in range(2)]
+        self._parity = local_variable("parity", 0, tf.int32)
+        self._num_spares = local_variable("num_spares", 0, tf.int64)
+        self.tokens = self._queue(self._parity.read_value())
         self.count = self._num_accepted.read_value() - self._num_updates.read_value() * self.num_required
         resets = [accumulator.reset() for accumulator in self._accumulators.values()]
-        self.initializer = tf.group(self._num_accepted.initializer, self._num_updates.initializer, *resets)
+        variables = self._num_accepted, self._num_updates, self._parity, self._num_spares
+        self.initializer = tf.group(*(variable.initializer for variable in variables), *resets)
 
     def replica_step(self, pairs: Pairs, local_round: tf.Variable) -> tf.Tensor:
         """Build one step of a replica. Return the global step from the dequeued token."""
@@ -80,9 +87,11 @@ class SessionRound:
             round_ = local_round.read_value()
         gradients = tf.nest.flatten([gradient for gradient, _ in pairs], expand_composites=True)
         with tf.control_dependencies([round_, *(tensor for tensor in gradients if tensor is not None)]):
+            parity = self._parity.read_value()  # Read it first, because this step may fill the round.
+        with tf.control_dependencies([parity]):
             submitted = self._locked(lambda: self._submit(pairs, round_))
         with tf.control_dependencies([submitted]):
-            next_round, global_step = self.tokens.dequeue()
+            next_round, global_step = self._queue(parity).dequeue()
         with tf.control_dependencies([next_round]):
             # Threads that share `local_round` write it in any order, so keep the highest round.
             advanced = self._locked(lambda: local_round.assign(tf.maximum(local_round.read_value(), next_round)))
@@ -99,19 +108,30 @@ class SessionRound:
 
     def publish(self, num_tokens: int, global_step: GlobalStep) -> tf.Operation:
         """Build the end of an update, which enqueues the tokens for the next round."""
-        with tf.control_dependencies([self._num_updates.assign_add(1, read_value=False)]):
-            return self.add_tokens(num_tokens, global_step)
+        parity = self._parity.read_value()
+        alternates = tf.equal(self._num_spares.read_value(), 0) & (num_tokens == self.num_required)
+        with tf.control_dependencies([self._parity.assign(tf.where(alternates, 1 - parity, parity), read_value=False)]):
+            counted = self._num_updates.assign_add(1, read_value=False)
+        with tf.control_dependencies([counted]):
+            return self._enqueue(self._queue(parity), num_tokens, global_step)
 
     def add_tokens(self, number: int, global_step: GlobalStep) -> tf.Operation:
-        """Build an operation that enqueues `number` tokens for the current round."""
-        steps = self._num_updates.read_value(), tf.cast(read_step(global_step), tf.int64)
-        return self.tokens.enqueue_many([tf.fill([number], step) for step in steps])
+        """Build an operation that enqueues `number` spare tokens. Both queues get them, as steps may wait on either."""
+        with tf.control_dependencies([self._num_spares.assign_add(number, read_value=False)]):
+            return tf.group([self._enqueue(queue, number, global_step) for queue in self._queues])
 
     def queue_runner(self, update: tf.Operation) -> tf.compat.v1.train.QueueRunner:
         """Return a runner that repeats `update`. On stopping, it closes the queues, which unblocks all threads."""
-        with tf.control_dependencies([self.tokens.close(cancel_pending_enqueues=True)]):
+        with tf.control_dependencies([queue.close(cancel_pending_enqueues=True) for queue in self._queues]):
             close = self._arrivals.close(cancel_pending_enqueues=True)
         return _Runner(self._arrivals, update, close, self.sessions_with_chief)
+
+    def _queue(self, parity: tf.Tensor) -> tf.queue.QueueBase:
+        return tf.queue.QueueBase.from_list(parity, self._queues)
+
+    def _enqueue(self, queue: tf.queue.QueueBase, number: int, global_step: GlobalStep) -> tf.Operation:
+        steps = self._num_updates.read_value(), tf.cast(read_step(global_step), tf.int64)
+        return queue.enqueue_many([tf.fill([number], step) for step in steps])
 
     def _submit(self, pairs: Pairs, round_: tf.Tensor) -> tf.Tensor:
         """Build the operations that add a step's gradients to round `round_`, unless that round is already full."""
@@ -124,7 +144,7 @@ class SessionRound:
                 return self._num_accepted.assign_add(1, read_value=False)
 
         is_open = round_ >= self._num_accepted.read_value() // self.num_required
-        return only_if(is_open & ~self.tokens.is_closed(), add)
+        return only_if(is_open & ~self._queues[0].is_closed(), add)
 
     def _locked(self, build: Callable[[], tf.Tensor]) -> tf.Operation:
         """Build operations that run under the mutex. The mutex is also released if the `Session.run` call fails."""
