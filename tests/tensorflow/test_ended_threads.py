@@ -66,6 +66,19 @@ def test_step_in_a_pool_logs_the_cure_early_and_the_cure_works(v1, model, caplog
                 assert sorted(pool.map(lambda _: session.run(m.train, {m.ids: [0]}), range(6))) == [1, 1, 2, 2, 3, 3]
 
 
+@pytest.mark.parametrize(("required", "total", "multiple"), [(2, 3, 3), (4, 2, 4)])
+def test_cure_for_a_pool_works_with_more_or_fewer_replicas_than_the_quorum(
+    v1, model, caplog, required, total, multiple
+):
+    m = model(required, total)
+    with ThreadPoolExecutor(total) as pool, monitored(v1, m.sync.make_session_run_hook(True)) as session:
+        steps = [pool.submit(session.run, m.train, {m.ids: [0]}) for _ in range(required - 1)]
+        wait_until(lambda: "a multiple of" in caplog.text)
+        assert f"one task for each batch, and make the number of batches a multiple of {multiple}." in caplog.text
+        steps += [pool.submit(session.run, m.train, {m.ids: [0]}) for _ in range(20 * multiple - len(steps))]
+        assert max(step.result(TIMEOUT) for step in steps) >= 20
+
+
 def test_step_that_runs_in_turn_logs_the_cure_and_the_cure_works(v1, model, caplog):
     m, steps = model(2), []
     with monitored(v1, m.sync.make_session_run_hook(True)) as session:

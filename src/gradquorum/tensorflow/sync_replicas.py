@@ -56,7 +56,9 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
     * By default, the chief starts with only the tokens that the first round needs. TensorFlow starts with
       `replicas_to_aggregate` tokens, with which one replica can train alone. So if the last batches do not fill a
       round, their steps wait. In one session with the hook, they return once the other replicas' threads have ended.
-      The idle threads of a pool do not end, so give a pool a multiple of `replicas_to_aggregate` batches.
+      The idle threads of a pool do not end. So give a pool one task for each batch, and make the number of batches a
+      multiple of `replicas_to_aggregate` or `total_num_replicas`, whichever is larger. If those two are equal, each
+      thread may instead run the same number of steps.
     * An update averages exactly `replicas_to_aggregate` gradients. TensorFlow may average more.
     * The gradients of a replica's step are used either for all variables or for none. TensorFlow may drop them for only
       some of the variables.

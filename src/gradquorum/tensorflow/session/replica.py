@@ -113,7 +113,8 @@ class SessionReplica(AbstractReplica):
             f"The round has {count} of {quorum} gradients. The other replicas must run as threads of this session. If "
             "there are more or fewer, pass their number as total_num_replicas. If they run in turn, pass "
             f"num_tokens={quorum} to the chief's hook or to get_init_tokens_op. If the last batches do not fill a "
-            f"round, make the number of batches a multiple of {quorum}.",
+            "round, give a thread pool one task for each batch, and make the number of batches a multiple of "
+            f"{max(quorum, self._spec.num_tokens)}.",
             is_urgent,
         )
 
