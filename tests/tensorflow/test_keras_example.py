@@ -83,3 +83,31 @@ def test_train_step_in_the_manual_matches_gradient_accumulation_steps(keras, reg
 
     expected = train(keras.Sequential, gradient_accumulation_steps=4)
     np.testing.assert_allclose(train(names["Accumulating"]), expected, atol=1e-5)
+
+
+@pytest.mark.usefixtures("gqtf")
+@pytest.mark.filterwarnings("ignore:Gradients do not exist")
+@pytest.mark.parametrize("case", ["sample_weight", "train_on_batch", "unused weight", "short last batch"])
+def test_train_step_in_the_manual_handles_what_keras_handles(keras, case):
+    exec(block("tf-train-step"), names := {})
+    rng = np.random.default_rng(0)
+    ids = rng.integers(10, size=(17 if case == "short last batch" else 18, 2))
+    labels = ids[:, 0] % 2
+    sample_weight = rng.random(len(ids)) if case == "sample_weight" else None
+
+    def train(model_class, **options):
+        keras.utils.set_random_seed(0)
+        table = keras.layers.Embedding(20, 4)
+        if case == "unused weight":
+            table.add_weight(shape=[2], initializer="ones")  # A gradient of zeros would let AdamW decay it.
+        model = model_class([keras.Input([2], dtype="int64"), table, keras.layers.Flatten(), keras.layers.Dense(1)])
+        model.compile(keras.optimizers.AdamW(0.1, **options), "mse", weighted_metrics=["mae"], jit_compile=False)
+        if case == "train_on_batch":
+            logs = [model.train_on_batch(x, y) for x, y in zip(np.split(ids, 9), np.split(labels, 9), strict=True)]
+        else:
+            history = model.fit(ids, labels, batch_size=2, sample_weight=sample_weight, shuffle=False, verbose=0)
+            logs = history.history.values()
+        return np.concatenate([*logs, *map(np.ravel, model.get_weights())])
+
+    expected = train(keras.Sequential, gradient_accumulation_steps=4)
+    np.testing.assert_allclose(train(names["Accumulating"]), expected, atol=1e-5)
