@@ -141,10 +141,52 @@ def test_loading_the_best_model_leaves_the_latest_step_in_the_folder(start, tmp_
         params.close()
         params = start()
     params.load(tmp_path / "best")
-    params.extra["test score"] = 0.9
     assert params.export("bias").tolist() == [-3]
     params.close()
     assert (saved_step(tmp_path), gq.load_tables(tmp_path).export("bias").tolist()) == (10, [-10])
+
+
+@pytest.mark.parametrize("folder", ["best", "final"])
+@pytest.mark.parametrize("end", [gq.Parameters.close, lambda params: params.load("best")], ids=["close", "load"])
+def test_change_to_extra_after_a_load_raises_until_it_is_saved(start, tmp_path, monkeypatch, end, folder):
+    monkeypatch.chdir(tmp_path)
+    params = train(start(), 3)
+    params.save("best")
+    train(params, 7).load("best")
+    params.extra["test_auc"] = 0.9
+    with pytest.raises(gq.CheckpointError, match=r"extra: .* call save with the folder that you loaded, or with a new"):
+        end(params)
+    params.save(folder)
+    params.close()
+    assert (saved_step(tmp_path), saved_step(folder), gq.load_tables(folder).extra) == (10, 3, {"test_auc": 0.9})
+
+
+def test_change_to_extra_after_a_load_can_be_saved_before_the_close(start, tmp_path):
+    with train(start(), 3) as params:
+        params.save(tmp_path / "best")
+        train(params, 7).load(tmp_path / "best")
+        params.extra["test_auc"] = 0.9
+        params.save(tmp_path / "best")
+    assert saved_step(tmp_path) == 10
+
+
+def test_change_to_extra_after_a_load_is_saved_with_the_training_that_follows(start, tmp_path):
+    with start(checkpoint_every=5) as params:
+        params.extra["rate"] = 1.0
+        train(params, 3).save(tmp_path / "best")
+        train(params, 7).load(tmp_path / "best")
+        params.extra["rate"] /= 2
+        train(params, 2)
+        assert (saved_step(tmp_path), gq.load_tables(tmp_path).extra) == (4, {"rate": 0.5})
+
+
+@pytest.mark.parametrize("every", [None, 100])
+def test_first_update_after_a_load_replaces_the_tables_that_blew_up(start, tmp_path, every):
+    params = train(start(checkpoint_every=every), 3)
+    params.save(tmp_path / "good")
+    train(params, 1, 1e30).load(tmp_path / "good")
+    train(params, 2)
+    assert (saved_step(tmp_path), gq.load_tables(tmp_path).export("emb").min()) == (4, -4)
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,6 @@
 """`worker.position`, which makes every batch count exactly once."""
 
+import re
 import shutil
 
 import numpy as np
@@ -222,14 +223,63 @@ def run_job(make, folder, num_workers, num_steps=1):
     return params
 
 
-def test_new_job_that_loads_another_jobs_result_starts_at_position_0(make, tmp_path):
-    run_job(make, tmp_path / "old", 2, 3).close()
-    with run_job(make, tmp_path / "new", 1, 0) as params:
-        params.load(tmp_path / "old")
-        assert (params.export("emb")[0], positions(params._group, 0), params.positions) == (-6, [0], {})
-        step_with(params, params._group.worker(0))
-    with run_job(make, tmp_path / "new", 1, 0) as params:
+def ambiguous(what, folder):
+    match = rf"{what}: .* another job's, {re.escape(str(folder))}, .* copy that folder .* init="
+    return pytest.raises(gq.InvalidArgumentError, match=match)
+
+
+def fine_tuning_job(make, old_folder, folder, num_workers):
+    """Follow the advice of the errors."""
+    group = make.group(MEMBERS, expected_workers=num_workers, max_per_worker=1)
+    init = {"emb": gq.load_tables(old_folder).export("emb")}
+    return gq.Parameters(group, gq.optim.SGD(1.0), checkpoint=folder, init=init)
+
+
+def test_position_raises_after_a_load_of_another_job_until_it_is_resumed_or_fine_tuned(make, tmp_path):
+    run_job(make, old := tmp_path / "old", 1, 3).close()
+    for is_restarted in False, True:  # A job that never reads it trains, and its save does not make it valid.
+        with run_job(make, tmp_path / "new", 1, 0) as params:
+            if not is_restarted:
+                params.load(old)
+            step_with(params, params._group.worker(0))
+            with ambiguous("position", old):
+                positions(params._group, 0)
+            for name in "positions", "num_batches":
+                with ambiguous(name, old):
+                    getattr(params, name)
+    with run_job(make, shutil.copytree(old, tmp_path / "resumed"), 1, 0) as params:
+        assert (params.export("emb")[0], positions(params._group, 0)) == (-3, [3])
+    with fine_tuning_job(make, old, tmp_path / "tuned", 1) as params:
+        assert (params.export("emb")[0], positions(params._group, 0), params.step) == (-3, [0], 0)
+
+
+def test_load_of_another_jobs_extra_raises_and_changes_nothing(make, tmp_path):
+    with run_job(make, old := tmp_path / "old", 1, 3) as params:
+        params.extra["epoch"] = 3
+    with run_job(make, tmp_path / "new", 1) as params:
+        with ambiguous("extra", old):
+            params.load(old)
+        assert (params.step, params.export("emb")[0], params.extra, positions(params._group, 0)) == (1, -1, {}, [1])
+    with run_job(make, shutil.copytree(old, tmp_path / "resumed"), 1, 0) as params:
+        assert (params.extra, positions(params._group, 0)) == ({"epoch": 3}, [3])
+    with fine_tuning_job(make, old, tmp_path / "tuned", 1) as params:
+        assert (params.export("emb")[0], params.extra) == (-3, {})
+
+
+def test_job_that_has_evaluated_another_job_goes_on_from_its_own_folder(make, tmp_path):
+    run_job(make, tmp_path / "other", 1, 3).close()
+    with run_job(make, tmp_path / "run", 1) as params:
+        params.load(tmp_path / "other")
+        params.load(tmp_path / "run")
         assert positions(params._group, 0) == [1]
+
+
+def test_another_jobs_untrained_tables_start_at_position_0(make, tmp_path):
+    with run_job(make, None, 1, 0) as params:
+        params.save(tmp_path / "untrained")
+    with run_job(make, tmp_path / "run", 1, 0) as params:
+        params.load(tmp_path / "untrained")
+        assert positions(params._group, 0) == [0]
 
 
 @pytest.mark.parametrize("folder", ["run", None])
@@ -251,11 +301,11 @@ def test_job_that_dies_before_its_first_automatic_save_keeps_the_positions_of_it
         assert positions(params._group, 0) == [2]
 
 
-def test_advice_for_another_number_of_workers_mentions_the_saved_epoch(make, tmp_path):
+def test_advice_for_another_number_of_workers_is_to_fine_tune(make, tmp_path):
     run_job(make, tmp_path, 2).close()
     with (
         run_job(make, tmp_path, 1, 0) as params,
-        pytest.raises(gq.InvalidArgumentError, match=r"epoch in params\.extra"),
+        pytest.raises(gq.InvalidArgumentError, match=r"start again at position 0, .* init="),
     ):
         positions(params._group, 0)
 
@@ -271,8 +321,7 @@ def test_position_cannot_be_read_after_a_resume_on_another_number_of_workers(mak
                 _ = worker.position
     with run_job(make, tmp_path / "run", before, 0) as params:
         assert positions(params._group, 0) == [3]
-    with run_job(make, tmp_path / "new", after, 0) as params:
-        params.load(tmp_path / "run")
+    with fine_tuning_job(make, tmp_path / "run", tmp_path / "new", after) as params:
         assert positions(params._group, 0) == [0]
 
 

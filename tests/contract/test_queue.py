@@ -1,6 +1,7 @@
 """`worker.batches()` and `batches=`: one queue of batches for all workers."""
 
 import json
+import shutil
 import threading
 from collections import Counter
 
@@ -41,9 +42,9 @@ def once_each(num_batches):
 class Job:
     """A chief and its workers, which a test drives from one thread."""
 
-    def __init__(self, make, num_workers, num_required, checkpoint=None, **options):
+    def __init__(self, make, num_workers, num_required, checkpoint=None, init=None, **options):
         self.group = make_group(make, num_workers, **options)
-        self.params = gq.Parameters(self.group, gq.optim.SGD(1.0), checkpoint=checkpoint)
+        self.params = gq.Parameters(self.group, gq.optim.SGD(1.0), checkpoint=checkpoint, init=init)
         self.sync = gq.SyncReplicas(self.group, num_required, num_workers=num_workers, update=self.params)
         self.workers = [self.sync.worker(index) for index in range(num_workers)]
         self.loops = [worker.batches() for worker in self.workers]
@@ -372,7 +373,7 @@ def test_job_resumes_on_another_number_of_workers(job, tmp_path):
     assert uses(second.params) == once_each(4)
 
 
-def test_another_jobs_checkpoint_starts_the_queue_at_0(job, tmp_path):
+def test_queue_raises_after_a_load_of_another_job_until_it_is_resumed_or_fine_tuned(job, tmp_path):
     first = job(1, 1, checkpoint=tmp_path / "first")
     first.run(10)
     first.train(0)
@@ -380,8 +381,14 @@ def test_another_jobs_checkpoint_starts_the_queue_at_0(job, tmp_path):
     first.params.close()
     second = job(1, 1, checkpoint=tmp_path / "second")
     second.params.load(tmp_path / "first")
-    second.run(10)
-    assert second.deal(0) == [0]
+    for read in lambda: second.run(10), lambda: second.deal(0), lambda: second.params.num_batches:
+        with pytest.raises(gq.InvalidArgumentError, match=r"batches: .* another job's, .*first, .* copy .* init="):
+            read()
+    resumed = job(1, 1, checkpoint=shutil.copytree(tmp_path / "first", tmp_path / "resumed"))
+    tuned = job(1, 1, checkpoint=tmp_path / "tuned", init={"uses": gq.load_tables(tmp_path / "first").export("uses")})
+    for one, batch in (resumed, 1), (tuned, 0):
+        one.run(10)
+        assert (uses(one.params), one.deal(0)) == (once_each(1), [batch])
 
 
 @pytest.mark.parametrize("num_workers", [1, 2, 3])

@@ -191,8 +191,12 @@ def test_format_4_folder_has_the_positions_of_three_workers(tmp_path, sample):
 @pytest.mark.parametrize(("own", "other"), [("job", "job"), ("folder", "encoded_names"), ("job", "folder")])
 def test_format_4_folder_tells_whether_it_is_of_the_same_job(tmp_path, own, other):
     with format_4.make(checkpoint=shutil.copytree(FORMATS / "4" / own, tmp_path / "copy")) as params:
-        params.load(FORMATS / "4" / other)
-        assert params.positions[0] == (0 if (own, other) == ("job", "folder") else 3)
+        if (own, other) == ("job", "folder"):
+            with pytest.raises(gq.InvalidArgumentError, match="another job's"):
+                params.load(FORMATS / "4" / other)
+        else:
+            params.load(FORMATS / "4" / other)
+        assert params.positions[0] == 3
 
 
 def test_format_4_file_has_the_queues_batches():

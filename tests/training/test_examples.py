@@ -2,6 +2,7 @@
 
 import re
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -96,21 +97,63 @@ def test_documented_schedule_ends_with_the_last_batch(make):
 @pytest.mark.linux
 def test_documented_fine_tuning_starts_from_the_weights_alone_and_resumes(make, tmp_path, monkeypatch):
     def train(params):
-        params._group.apply({"user": ([1], [[-1.0]]), "item": ([7], [[-1.0]])}, None, worker=0)
+        params._group.apply({name: ([1], [[-1.0]]) for name in members}, None, worker=0)
         params.update(1, timeout=TIMEOUT)
 
     monkeypatch.chdir(tmp_path)
     members = {"user": gq.SparseSpec("float32", (2, 1)), "item": gq.SparseSpec("float32", (None, 1), keyed=True)}
+    members["word"] = gq.SparseSpec("float32", (2, 1))
     with gq.Parameters(gq.AccumulatorGroup(members), gq.optim.Adagrad(1.0), checkpoint="pretrained") as params:
         train(params)
+    members["word"] = gq.SparseSpec("float32", (3, 1))
     for step in range(2):
         names = {"gq": gq, "group": make.group(members), "optimizer": gq.optim.Adagrad(1.0)}
         exec(block("fine-tuning"), names)
         with names["params"] as params:
-            rows = params.lookup({"user": [1], "item": [7]})
+            rows = params.lookup({name: [1] for name in members})
             assert (params.step, params.positions[0]) == (step, step)
-            assert (rows["user"].item(), rows["item"].item()) == (1 + step, 1 + step)  # Adagrad's first step is 1.
+            assert [rows[name].item() for name in members] == [1 + step] * 3  # Adagrad's first step is 1.
+            assert params.export("word")[2] == 0
             train(params)
+
+
+@pytest.mark.parametrize("num_rows", [10, pytest.param(None, marks=pytest.mark.linux)], ids=["fixed-size", "keyed"])
+def test_documented_serving_reads_a_checkpoint(tmp_path, monkeypatch, num_rows):
+    monkeypatch.chdir(tmp_path)
+    group = gq.AccumulatorGroup({"user": gq.SparseSpec("float32", (num_rows, 1), keyed=num_rows is None)})
+    init = None if num_rows else gq.init.Uniform(1, 2)
+    with gq.Parameters(group, gq.optim.Adagrad(), init=init, checkpoint="run") as params:
+        params.assign("user", [7], [[0.5]])
+    exec(block("serving"), names := {"gq": gq})
+    assert names["rows"].tolist() == [[0.5], [0.0]]
+
+
+TERMINATED = """
+import os, signal, sys, threading
+import gradquorum as gq
+
+def work():
+    with sync.worker(0) as worker:
+        for step in worker:
+            if step == 5:
+                os.kill(os.getpid(), signal.SIGTERM)
+            worker.apply({"bias": [1.0]}, wait=True)
+
+group = gq.AccumulatorGroup({"bias": gq.DenseSpec("float32", (1,))}, expected_workers=1, max_per_worker=1)
+params = gq.Parameters(group, gq.optim.SGD(1.0), checkpoint="run")
+with gq.SyncReplicas(group, 1, num_workers=1, update=params) as sync:
+    threading.Thread(target=work).start()
+    sync.run(timeout=60)
+"""
+
+
+@pytest.mark.posix
+def test_documented_handler_saves_when_the_chief_gets_sigterm(tmp_path):
+    assert block("sigterm").strip() in gq.Parameters.__doc__
+    program = TERMINATED.replace("\ngroup =", f"\n{block('sigterm')}\ngroup =")
+    assert subprocess.run([sys.executable, "-c", program], cwd=tmp_path, timeout=100).returncode == 143
+    tables = gq.load_tables(tmp_path / "run")
+    assert tables.step >= 5 and tables.export("bias") == -tables.step
 
 
 @pytest.mark.long

@@ -12,7 +12,7 @@ from tests.manual import block
 from tests.support import TIMEOUT
 
 
-def test_restart_snippet_restarts_a_worker_that_left():
+def test_chief_can_restart_a_worker_that_left():
     group = gq.AccumulatorGroup({"bias": gq.DenseSpec("float32", (1,))}, expected_workers=4, max_per_worker=1)
     started = []
 
@@ -30,7 +30,11 @@ def test_restart_snippet_restarts_a_worker_that_left():
     with ThreadPoolExecutor(5) as threads, gq.SyncReplicas(group, 4, num_workers=4, update=lambda _: None) as sync:
         group.set_global_step(1990)
         works = [threads.submit(work, index, 1995 if index == 2 else None) for index in range(4)]
-        exec(block("backups-restart"), {"gq": gq, "group": group, "sync": sync, "start_again": start_again})
+        with pytest.raises(gq.UnavailableError) as caught:
+            sync.run(10, timeout=TIMEOUT)
+        start_again(caught.value.left)
+        group.wait_for_workers(4, timeout=TIMEOUT)
+        sync.run(2000 - group.global_step, timeout=TIMEOUT)
         assert (group.global_step, started) == (2000, [2])
     assert [one.result(TIMEOUT) for one in works] == [None] * 5
 

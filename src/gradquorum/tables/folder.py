@@ -28,6 +28,7 @@ from numpy.typing import NDArray
 from gradquorum.core.checkpoint.files import replacing
 from gradquorum.core.errors import CheckpointError, DivergedError, InvalidArgumentError, escaped
 from gradquorum.core.rounds.batch_set import NO_BATCHES
+from gradquorum.core.rounds.positions import resume_or_fine_tune
 from gradquorum.core.rounds.records import Progress
 from gradquorum.core.system.file_locks import folder_lock
 from gradquorum.core.system.files import sync_folder
@@ -76,13 +77,16 @@ class History(NamedTuple):
 def for_run(folder: str, manifest: Manifest, settings: Settings, history: History) -> Manifest:
     """Return a folder's manifest with the job and the positions that a run has once it has loaded the folder.
 
-    A run that has a folder of its own stays its own job. Another job's positions and batches are in other data, so they
-    start at 0.
+    A run that has a folder of its own stays its own job. Nothing tells whether it resumes another job or fine-tunes it,
+    so that job's `extra` raises here, and its place in the data raises when it is read.
     """
     manifest = replace(manifest)
     if settings.folder is not None and not is_same(folder, settings.folder) and manifest.job != history.job:
+        if manifest.extra is not None:
+            raise InvalidArgumentError(resume_or_fine_tune("extra", escaped(folder)))
         manifest.job = history.job
-        manifest.set_progress(Progress({}, NO_BATCHES), None)
+        if manifest.positions or manifest.batches:  # Otherwise both would start at 0.
+            manifest.set_progress(Progress({}, NO_BATCHES, escaped(folder)), None)
     expected = settings.options.expected_workers
     if manifest.num_workers is None and expected is not None and len(manifest.positions) > expected:
         manifest.num_workers = len(manifest.positions)  # The number was not saved, but was at least this.

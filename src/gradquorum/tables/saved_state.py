@@ -6,7 +6,6 @@ import functools
 from typing import Any
 
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.core.rounds.records import Progress
 from gradquorum.tables.checkpoint import Manifest, decode_extra, read_encoded_extra
 
 
@@ -14,7 +13,7 @@ class SavedState:
     """The progress and `extra` of a checkpoint. Create it while the folder is locked."""
 
     def __init__(self, folder: str, manifest: Manifest) -> None:
-        self.progress = Progress(dict(manifest.positions), manifest.batches)
+        self.progress = manifest.progress
         self._folder, self._is_model = folder, manifest.rest is not None
         self._encoded = read_encoded_extra(folder, manifest)
 

@@ -252,12 +252,14 @@ class RollBack(Operation[None], frozen=True):
     """The number of workers that `positions` are for, if it is known."""
     batches: BatchSet = NO_BATCHES
     """The queue's batches at that step. It is ignored without `positions`."""
+    other_job: str | None = None
+    """See `Progress.other_job`."""
     is_dry_run: bool = False
     """Whether only to check that the request can be sent."""
 
     def run(self, state: AccumulatorState, handle: Handle) -> None:
         if not self.is_dry_run:
-            state.positions.note_num_workers(self.num_workers)
+            state.positions.note_load(self.num_workers, self.other_job)
             positions = None if self.positions is None else dict(self.positions)
             state.roll_back(handle, self.step, positions, self.batches)
 

@@ -86,6 +86,8 @@ class Progress(NamedTuple):
 
     positions: Mapping[int | str, int]
     batches: BatchSet
+    other_job: str | None = None
+    """The folder of another job's checkpoint that the tables come from. Their place in the data is then unknown."""
 
 
 class Finish(NamedTuple):

@@ -14,7 +14,7 @@ from gradquorum.core.rounds.batch_queue import BatchQueue
 from gradquorum.core.rounds.batch_set import NO_BATCHES
 from gradquorum.core.rounds.log import Log
 from gradquorum.core.rounds.membership import Membership, Sample, Worker, sort_workers
-from gradquorum.core.rounds.positions import Positions
+from gradquorum.core.rounds.positions import HOW_TO_FINE_TUNE, Positions, resume_or_fine_tune
 from gradquorum.core.rounds.publication import Publication
 from gradquorum.core.rounds.quorum import LiveQuorum
 from gradquorum.core.rounds.records import Contribution
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from gradquorum.core.rounds.auto_quorum import AutoQuorum
 
 _USE_THE_QUEUE = "Loop with `for batch in worker.batches()` in every worker, and call sync.run(batches=...)"
-_START_A_NEW_JOB = "To start a new job from a checkpoint, pass its tables as init= to Parameters with a new folder"
+_START_A_NEW_JOB = f"To start a new job from a checkpoint, {HOW_TO_FINE_TUNE}"
 HOW_TO_SKIP = "To skip a batch, apply {} to a group, ([], []) to a sparse accumulator, or zeros to a dense one"
 
 
@@ -140,6 +140,8 @@ class Scheduler:
                 f"{what}: expected a staleness policy that counts a gradient at once or never, got Defer. To keep late "
                 "gradients, create the group with staleness=gq.Window(1)"
             )
+        if self._positions.other_job is not None:
+            return InvalidArgumentError(resume_or_fine_tune(what, self._positions.other_job))
         if any(self._positions.by_worker.values()):
             return InvalidArgumentError(
                 f"{what}: expected a job that has only trained batches of the queue, but this one, or its checkpoint, "

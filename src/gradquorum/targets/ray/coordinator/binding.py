@@ -68,7 +68,7 @@ class Binding:
         self.stamp, self.first_serial, self._is_new = (incarnation, 0), 0, False
         if self.status.is_bound:
             state.bind_parameters(own_handle)
-            state.positions.note_num_workers(self.status.num_workers)
+            state.positions.note_load(self.status.num_workers, self.status.other_job)
         if (version := self.status.version) is not None:
             # A restored accumulator may hold complete rounds that have not updated the tables yet. The tables should be
             # at the step of the oldest such round, or at the accumulator's step if there is no such round.
@@ -84,7 +84,7 @@ class Binding:
             return False
         self._is_new = False
         state.bind_parameters(own_handle)
-        state.positions.note_num_workers(self.status.num_workers)
+        state.positions.note_load(self.status.num_workers, self.status.other_job)
         if version.is_from_initializer:  # The tables were initialized, not loaded from a checkpoint.
             state.publish(own_handle, version.step)
         else:
