@@ -4,10 +4,10 @@ import sys
 
 import pytest
 
-from tests.pool import test_guards
+from tests.pool import test_writes
 
 pytestmark = pytest.mark.usefixtures("by_value")
-files, script, pool, load = test_guards.files, test_guards.script, test_guards.pool, test_guards.load
+files, script, pool, load = test_writes.files, test_writes.script, test_writes.pool, test_writes.load
 
 FOR_CHECKERS = "import dataclasses, functools, typing\nif typing.TYPE_CHECKING: from absent import Batch\n"
 PROGRAMS = {  # Each has the first Python that can run it, and defines `run(batch)`.
@@ -37,7 +37,7 @@ NAMES = [name for name, (version, _) in PROGRAMS.items() if sys.version_info >= 
 @pytest.mark.parametrize("name", ["plain", *NAMES])
 def test_function_gives_the_results_of_one_process(pool, load, name):
     program = load(PROGRAMS[name][1] if name in PROGRAMS else "def run(batch: int) -> int: return batch")
-    assert test_guards.outputs_of(pool, program.run, 4) == list(map(program.run, range(4)))
+    assert test_writes.outputs_of(pool, program.run, 4) == list(map(program.run, range(4)))
 
 
 if sys.version_info >= (3, 15):
@@ -45,6 +45,6 @@ if sys.version_info >= (3, 15):
     def test_module_behind_a_lazy_import_follows_the_body(pool, files):
         config = files.load("config", "x = 1")
         losses = files.load("losses", "lazy from . import config\ndef read(): return config.x")
-        for outputs in test_guards.test_mirror.steps(pool, losses.read):
+        for outputs in test_writes.test_mirror.steps(pool, losses.read):
             assert outputs == [config.x] * 2
             config.x += 1

@@ -41,18 +41,19 @@ def steps(pool, function, count=4):
 
 
 def check_follows(pool, read, change, count=4):
-    seen = []
+    seen, before = [], pool.workers.stats().num_steps_in_chief
     for number, outputs in enumerate(steps(pool, read, count)):
         assert outputs == [read()] * 2
         seen.append(outputs[0])
         change(number + 2)
     assert len(set(map(repr, seen))) == count
+    assert pool.workers.stats().num_steps_in_chief == before
 
 
 @pytest.fixture
 def sent(pool, monkeypatch):
     """The size of each request to a worker."""
-    sizes, backend = [], pool.workers._chief.dispatcher.backend
+    sizes, backend = [], pool.workers._chief._dispatcher.backend
     send = backend.send
     monkeypatch.setattr(backend, "send", lambda *both: sizes.append(len(pickle.dumps(both))) or send(*both))
     return sizes
@@ -205,7 +206,7 @@ def test_alternating_functions_need_only_two_new_jobs(pool, script):
     for outputs in steps(pool, main.read, 9):
         assert outputs == [main.read()] * 2
         main.f = main.second if main.f is main.first else main.first
-        jobs.add(pool.workers._chief.dispatcher._job)
+        jobs.add(pool.workers._chief._dispatcher._job)
     assert len(jobs) == 3
 
 
@@ -283,7 +284,7 @@ def test_hash_of_references_shows_each_change_of_a_container(engine):
 
 def test_large_graph_of_objects_follows_with_few_nodes(pool):
     tree = [[types.SimpleNamespace(weight=1) for _ in range(100)] for _ in range(100)]
-    assert len(ChiefMirror(lambda: tree, "tree", anatomy.Anatomy(PLAIN), is_inline=False).graph._nodes) < 3000
+    assert len(ChiefMirror(lambda: tree, "tree", anatomy.Anatomy(PLAIN)).graph._nodes) < 3000
     check_follows(pool, lambda: tree[-1][-1].weight, lambda value: setattr(tree[-1][-1], "weight", value))
 
 
@@ -309,11 +310,13 @@ def test_trainer_may_open_a_log_file_during_the_loop(pool, tmp_path):
             trainer.temperature = 1
 
 
-def test_log_file_that_the_body_opens_raises_in_a_worker_that_writes_to_it(pool, tmp_path):
+def test_function_that_writes_to_a_log_file_that_the_body_opens_runs_in_the_chief(pool, tmp_path):
     state = types.SimpleNamespace(log=None)
-    with open(tmp_path / "log", "w") as log, pytest.raises(gq.InvalidArgumentError, match=r"log: cannot be pickled"):
+    with open(tmp_path / "log", "w") as log:
         for _ in steps(pool, lambda: state.log and state.log.write("x")):
             state.log = log
+    assert (tmp_path / "log").read_text() == "x" * 6
+    assert "cannot be pickled" in pool.workers.stats().reason
 
 
 def test_assigned_attribute_that_only_a_library_reads_follows(pool):

@@ -4,6 +4,7 @@ import importlib
 import importlib.util
 import linecache
 import os
+import re
 import signal
 import sys
 import textwrap
@@ -32,10 +33,11 @@ def results(request):
         target = request.getfixturevalue("server")
     with gq.AccumulatorGroup(MEMBERS, target=target, **OPTIONS) as group, gq.WorkerPool(group, 1) as pool:
 
-        def results(function, kills=0):
+        def results(function, kills=0, in_chief=False):
             for step in pool.apply(lambda _: ({}, (os.getpid(), function())), range(kills + 1), timeout=TIMEOUT):
                 group.discard()
                 [(process, result)] = step.outputs
+                assert (process == os.getpid()) == in_chief
                 yield result
                 if kills:
                     kills -= 1
@@ -170,14 +172,17 @@ def test_settings_that_hold_a_lock_reach_the_workers(results, files):
     assert list(results(config.read)) == [5]
 
 
-def test_unpicklable_part_of_a_variable_raises_only_in_a_worker_that_uses_it(results, files, tmp_path):
+def test_unpicklable_part_of_a_variable_matters_only_to_a_function_that_uses_it(results, files, tmp_path, caplog):
     text = "settings = {}\ndef read(): return settings['scale']\ndef write(): settings['log'].write('x')"
     config = files.load("config", text)
     with open(tmp_path / "log", "w") as log:
         config.settings.update(scale=5, log=log)
         assert list(results(config.read)) == [5]
-        with pytest.raises(gq.InvalidArgumentError, match=r"config\.settings: cannot be pickled .* open file"):
-            list(results(config.write))
+        assert not caplog.messages
+        for _ in range(2):
+            list(results(config.write, in_chief=True))
+    assert (tmp_path / "log").read_text() == "xx"
+    assert re.search(r"in this process, .*config\.settings: cannot be pickled .* open file", caplog.text)
 
 
 def test_replacement_worker_gets_the_imported_code_and_the_current_data(results, files):

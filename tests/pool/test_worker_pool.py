@@ -301,7 +301,6 @@ def test_workers_get_the_servers_authkey():
     ("gradient_of", "batches", "options", "words"),
     [
         (one_row, [0, threading.Lock()], {}, "batch 1: cannot be pickled"),
-        (threading.Lock().acquire, [0], {}, "gradient_of: cannot be pickled"),
         (lambda batch: ({}, threading.Lock()), [0], {}, "the output of gradient_of: cannot be pickled"),
         (lambda batch: 3.0, [0], {}, "must return a mapping"),
         (one_row, [50], {}, "emb: "),

@@ -3,7 +3,7 @@
 Terms used in this package and in `gradquorum.torch.pool`:
 
 * The *chief* is the user's process. It runs the training loop and sends batches to the workers.
-* A *backend* starts the workers and exchanges messages with them: in-process, as local processes, or as Ray actors.
+* A *backend* starts the workers and exchanges messages with them. They are local processes or Ray actors.
 * A *job* is the code and data that a worker needs for one training loop, such as the model and the loss function.
 * A *task* is one batch of a step, and its *slot* is its index within the step.
 * The *script* is the chief's `__main__` module.

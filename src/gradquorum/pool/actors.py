@@ -61,9 +61,7 @@ class _Actor:
         task, further, program, has_job, keys = decode(b"".join(contents[:num_pieces]))
         parcels = [Parcel(content) for content in contents[num_pieces:]]
         job = parcels.pop() if has_job else None
-        answer = self._worker.handle_remotely(
-            Request(job, dict(zip(keys, parcels, strict=True)), task, program, further)
-        )
+        answer = self._worker.handle(Request(job, dict(zip(keys, parcels, strict=True)), task, program, further))
         if os.getppid() != self._raylet:
             # The node has died, but Ray has not killed this actor yet. Exit, so that the pool retries the batch.
             # If we answered, an error caused by the dead node would be raised in the user's loop.

@@ -1,7 +1,4 @@
-"""The interface of a backend.
-
-The in-process backend is here too. The others are in `processes.py` and `actors.py`.
-"""
+"""The interface of a backend. See `processes.py` and `actors.py`."""
 
 from __future__ import annotations
 
@@ -9,7 +6,7 @@ import os
 from abc import ABC, abstractmethod
 
 from gradquorum.core.system.environment import initial_variable
-from gradquorum.pool.worker import Answer, Request, Worker
+from gradquorum.pool.worker import Answer, Request
 
 Events = list[tuple[int, Answer | None]]
 """Pairs of a worker and its answer. The answer is None if the worker has died."""
@@ -20,8 +17,6 @@ _ALLOCATOR = {"MALLOC_MMAP_THRESHOLD_": str(32 << 20), "MALLOC_TRIM_THRESHOLD_":
 class AbstractBackend(ABC):
     """Runs numbered workers, each with at most one request in flight. Only `receive` waits for the workers."""
 
-    is_inline = False
-    """Whether the workers run in this process."""
     max_tasks = 1
     """The maximum number of tasks (batches) in one request. More than one helps only if messages are expensive."""
 
@@ -49,27 +44,6 @@ class AbstractBackend(ABC):
     @abstractmethod
     def close(self) -> None:
         """Stop all workers."""
-
-
-class InlineBackend(AbstractBackend):
-    """Runs a single worker in the user's own process. The worker computes during the call to `receive`."""
-
-    is_inline = True
-
-    def start(self, worker: int) -> None:
-        self._worker, self._requests = Worker(), list[Request]()
-
-    def stop(self, worker: int) -> str:
-        return "stopped"
-
-    def send(self, worker: int, request: Request) -> None:
-        self._requests.append(request)
-
-    def receive(self, timeout: float) -> Events:
-        return [(0, self._worker.handle(self._requests.pop()))] if self._requests else []
-
-    def close(self) -> None:
-        self.start(0)
 
 
 def worker_environment(num_threads: int) -> dict[str, str]:

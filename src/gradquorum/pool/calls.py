@@ -10,7 +10,7 @@ from typing import Any
 
 from gradquorum.pool.backend import AbstractBackend
 from gradquorum.pool.pickling import Packer, unpack
-from gradquorum.pool.worker import AbstractJob, Answer, Failure, Parcel, Request, Task
+from gradquorum.pool.worker import AbstractJob, Answer, Parcel, Request, Task
 
 _POLL_SECONDS = 1.0
 
@@ -41,7 +41,7 @@ def call_each(backend: AbstractBackend, calls: Sequence[Callable[[], Any]]) -> l
             if answer is None:
                 raise ChildProcessError(f"worker {worker} has died")
             if answer.failure is not None:
-                raise answer.failure.rebuild() if isinstance(answer.failure, Failure) else answer.failure
+                raise answer.failure.rebuild()
             [results[worker]] = unpack(answer.result or b"")
 
     for worker, call in enumerate(calls):

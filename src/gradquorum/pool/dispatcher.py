@@ -13,7 +13,7 @@ from gradquorum.pool.backend import AbstractBackend
 from gradquorum.pool.program import ChiefProgram
 from gradquorum.pool.schedule import MAX_DEATHS, Death, PoolWorkerStats, Schedule
 from gradquorum.pool.sources import Source
-from gradquorum.pool.worker import Answer, Failure, Parcel, Request, Task
+from gradquorum.pool.worker import Answer, Parcel, Request, Task
 from gradquorum.targets.futures import LongWait
 
 _START_SECONDS = 60.0
@@ -57,10 +57,8 @@ class Dispatcher:
 
     def __init__(self, backend: AbstractBackend, num_workers: int) -> None:
         self.backend = backend
-        self._clock: Callable[[], float] = monotonic
-        if not backend.is_inline:  # The workers are other processes.
-            # This clock stops while the chief is suspended, as by Ctrl-Z, so that the pause causes no timeout.
-            self._clock = RunningClock(2 * _POLL_SECONDS)
+        self._clock = RunningClock(2 * _POLL_SECONDS)
+        """It stops while the chief is suspended, as by Ctrl-Z, so that the pause causes no timeout."""
         self._schedule = Schedule(num_workers, backend.max_tasks)
         self._workers = [_WorkerState() for _ in range(num_workers)]
         self._job: Parcel | None = None
@@ -148,7 +146,7 @@ class Dispatcher:
         if job is not None:
             has.job, has.parcels, has.dirty = job, {}, set()
         outline = None
-        if job is not None and not self.backend.is_inline:
+        if job is not None:
             outline = self._program.outline(has.sources)  # `sys.argv`, and the source code that the worker lacks.
             has.sources |= outline.sources
         parcels = {}
@@ -210,7 +208,7 @@ class Dispatcher:
         has.job = None
         if plan is None or not is_awaited:
             return None
-        error = failure.rebuild() if isinstance(failure, Failure) else failure
+        error = failure.rebuild()
         note = f"raised by worker {worker} of the pool"
         if last is not None:
             note += f", for {plan.describe(last)}"

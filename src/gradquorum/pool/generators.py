@@ -86,28 +86,20 @@ def _seed(generator: Generator, sequence: np.random.SeedSequence) -> None:
 
 
 @contextlib.contextmanager
-def seeding(seed: tuple[int, ...], own: Iterable[tuple[Generator, int]], *, restores_globals: bool) -> Iterator[None]:
+def seeding(seed: tuple[int, ...], own: Iterable[tuple[Generator, int]]) -> Iterator[None]:
     """Return a context manager in which all generators are seeded for one batch.
 
     Args:
         seed: the seed of the batch's task.
         own: the user's generators, whose states are restored on exit. Each comes with a number that differs between
             copies of one generator, so that the copies do not repeat each other's draws.
-        restores_globals: whether to restore the states of the global generators too.
     """
     torch = sys.modules.get("torch")
     with contextlib.ExitStack() as stack:
-        if restores_globals:
-            stack.callback(random.setstate, random.getstate())
-            stack.callback(np.random.set_state, np.random.get_state())
-            if torch is not None:
-                stack.callback(torch.set_rng_state, torch.get_rng_state())
         # Use three seeds. With a single seed, the three Mersenne Twisters would produce the same stream.
         for_torch, for_numpy, for_random = np.random.SeedSequence(seed).generate_state(3).tolist()
         if torch is not None:
             if _has_cuda():
-                if restores_globals:
-                    stack.callback(_restorer_of_cuda())
                 torch.cuda.manual_seed_all(for_torch)
             torch.default_generator.manual_seed(for_torch)
         np.random.seed(for_numpy)
@@ -117,6 +109,19 @@ def seeding(seed: tuple[int, ...], own: Iterable[tuple[Generator, int]], *, rest
             if isinstance(generator, np.random.Generator):
                 stack.callback(_initialize, generator.bit_generator, generator.bit_generator.seed_seq)
             _seed(generator, np.random.SeedSequence([*seed, _draw(generator), copy]))
+        yield
+
+
+@contextlib.contextmanager
+def restoring_globals() -> Iterator[None]:
+    """Return a context manager that restores the states of the libraries' global generators on exit."""
+    with contextlib.ExitStack() as stack:
+        stack.callback(random.setstate, random.getstate())
+        stack.callback(np.random.set_state, np.random.get_state())
+        if (torch := sys.modules.get("torch")) is not None:
+            stack.callback(torch.set_rng_state, torch.get_rng_state())
+            if _has_cuda():
+                stack.callback(_restorer_of_cuda())
         yield
 
 

@@ -9,30 +9,28 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Generator, Hashable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
+from gradquorum.core.inputs.arguments import check_flag
 from gradquorum.core.inputs.slices import check_group
 from gradquorum.core.values.receipts import ApplyStatus
+from gradquorum.pool.fallback import Fallback
+from gradquorum.pool.generators import seeding
 from gradquorum.pool.loop import AbstractPool, AbstractWork, Chief, Steps
 from gradquorum.pool.mirror.anatomy import Anatomy
 from gradquorum.pool.mirror.chief import ChiefMirror
 from gradquorum.pool.mirror.graph import ObjectGraph
-from gradquorum.pool.mirror.guards import Guard
+from gradquorum.pool.mirror.reach import Reach
 from gradquorum.pool.mirror.worker import Layout, Place, WorkerMirror
-from gradquorum.pool.pickling import PLAIN, Call, Packer, reduce_global_generator, unpack
+from gradquorum.pool.mirror.writes import WriteWatch
+from gradquorum.pool.pickling import PLAIN, Call, Packer, reduce_global_generator, unpack, unpack_own
 from gradquorum.pool.worker import AbstractJob, Answer, Parcel, Task, seeded
 from gradquorum.targets.server.protocol.keys import known_key, remember_key
-
-_LOST_WRITE = (
-    "gradient_of updates {name}, but each worker has its own copy, so your process would miss the updates. Write "
-    "`return gradient, extra` in gradient_of, and update it in the loop's body: `for extra in step.outputs: ...`. "
-    "Create random generators before the loop, and keep timers in local variables"
-)
 
 _logger = logging.getLogger("gradquorum")
 
@@ -71,6 +69,8 @@ class WorkerPool(AbstractPool):
             the same seed: pass `seed`, or open the pool after the same `numpy.random.seed` and the same draws.
         threads_per_worker: the number of OpenMP and BLAS threads in each worker. On Ray, it also sets ``num_cpus``.
         worker_options: options for the Ray actors, such as ``resources``.
+        scratch_writes: whether the workers may drop what `gradient_of` writes, so that it need not run in this process.
+            Pass True only for speed, and only if nothing needs the written values after their batch.
 
     Raises:
         InvalidArgumentError: an argument is invalid.
@@ -102,9 +102,12 @@ class WorkerPool(AbstractPool):
         seed: int | None = None,
         threads_per_worker: int = 1,
         worker_options: Mapping[str, Any] | None = None,
+        scratch_writes: bool = False,
     ) -> None:
-        self._chief = Chief(num_workers, batches_per_step, seed, threads_per_worker, _draw_seed)
-        _check_group(group, self._chief.is_inline)
+        self._scratch_writes = check_flag("scratch_writes", scratch_writes)
+        fallback = Fallback("gradient_of", "gradient")
+        self._chief = Chief(num_workers, batches_per_step, seed, threads_per_worker, _draw_seed, fallback)
+        _check_group(group, self._chief.has_workers)
         self._round = _Round(group, self._chief)
         self._chief.start((), group._client.keeps_tables, worker_options)
 
@@ -123,6 +126,9 @@ class WorkerPool(AbstractPool):
         or `discard`. Here ``params`` is a `Parameters`, which stores and updates the tables like a parameter server.
         After `Parameters.load`, the step numbers continue from the checkpoint's step.
 
+        If `gradient_of` writes to anything, such as a list of losses, the pool computes that step in this process
+        instead, one batch after another. After a second such step, it does so for the rest of the loop.
+
         If a step fails or times out, its gradients are dropped and `group.global_step` advances by one. The pool can
         then be used again.
 
@@ -139,15 +145,15 @@ class WorkerPool(AbstractPool):
             timeout: the time limit for each step, in seconds; None for no limit.
 
         Raises:
-            InvalidArgumentError: an argument is invalid or cannot be pickled, another loop is open, `gradient_of` kept
-                a running total or hashed a string, or the loop's body did not consume the gradients.
+            InvalidArgumentError: an argument is invalid or cannot be pickled, another loop is open, `gradient_of`
+                hashed a string, or the loop's body did not consume the gradients.
             DeadlineExceededError: a step timed out.
             UnavailableError: three workers died while computing the same batch.
             Exception: any exception from `gradient_of`, with the worker's traceback as its cause.
         """
         if not callable(gradient_of):
             raise InvalidArgumentError(f"gradient_of: expected a function of the batch, got {gradient_of!r}")
-        work = functools.partial(_Work, self._round, gradient_of, self._chief.is_inline)
+        work = functools.partial(_Work, self._round, gradient_of, self._chief.has_workers, self._scratch_writes)
         return self._chief.loop(work, batches, weight, prefetch, timeout)
 
     def close(self) -> None:
@@ -159,7 +165,7 @@ def _draw_seed() -> int:
     return int(np.random.randint(2**63 - 1, dtype=np.int64))
 
 
-def _check_group(group: Any, is_inline: bool) -> None:
+def _check_group(group: Any, has_workers: bool) -> None:
     if not isinstance(group, AccumulatorGroup):
         raise InvalidArgumentError(f"group: expected an AccumulatorGroup, got {type(group).__name__}")
     options = group._spec.options
@@ -169,7 +175,7 @@ def _check_group(group: Any, is_inline: bool) -> None:
             "group: must be created with order='worker' and max_per_worker=1, and without staleness or "
             f"expected_workers, so that each batch is counted once and in a fixed order; got {got}"
         )
-    if group._client.address is None and not is_inline:
+    if group._client.address is None and has_workers:
         raise InvalidArgumentError(
             "group: expected a group that other processes can reach, got a local one; pass a gradquorum.Server as "
             "target= when you create the group"
@@ -210,7 +216,7 @@ class _Round:
         if step not in (self._last, self._last + 1):
             self._chief.step = max(step, 0)
         if step <= self._highest:
-            self._chief.dispatcher.wait_for_tasks(step)
+            self._chief.wait_for_tasks(step)
             self.group.discard()
         self._last = self._highest = step
         return step
@@ -227,53 +233,72 @@ class _Round:
             )
 
 
-class _Work(AbstractWork[PoolStep]):
+class _Result(NamedTuple):
+    """The result of one batch."""
+
+    is_counted: bool
+    output: object
+
+
+class _Work(AbstractWork[PoolStep, _Result]):
     """The chief's side of one `WorkerPool.apply` loop."""
 
-    def __init__(self, round_: _Round, gradient_of: Callable[[Any], Any], is_inline: bool) -> None:
-        self._round, self._gradient_of, self._is_inline = round_, gradient_of, is_inline
+    def __init__(
+        self, round_: _Round, gradient_of: Callable[[Any], Any], has_workers: bool, scratch_writes: bool
+    ) -> None:
+        self._round = round_
+        self._gradient_of = gradient_of
+        self._scratch_writes = scratch_writes
         self._anatomy = Anatomy(PLAIN)
-        self._pack_job(())
+        self._reach: Reach | None = None
+        """What the function can reach, once a step has run in the chief."""
+        if has_workers:
+            self._pack_job(())
 
     def _pack_job(self, late_code: Iterable[object]) -> None:
-        self._mirror = ChiefMirror(
-            self._gradient_of, "gradient_of", self._anatomy, is_inline=self._is_inline, late_code=late_code
-        )
-        layout = self._mirror.graph.layout(is_inline=self._is_inline)
-        if self._is_inline:  # There are no workers. Skip pickling, so that the parameters need not be shareable.
-            self.job = Parcel(_Job(self._round.group, layout, is_inline=True))
-            return
+        self._mirror = ChiefMirror(self._gradient_of, "gradient_of", self._anatomy, late_code=late_code)
+        layout = self._mirror.graph.layout()
         packer = Packer(is_job=True)
         address = self._round.group._client.address
         if isinstance(address, str) and (key := known_key(address)):
             # Workers need the server's authentication key, which a pickled group omits.
             packer.add(Call(remember_key, (address, key)), "key")
         packer.add(layout, "gradient_of", reduce_global_generator, may_omit=True)
-        self.job = Parcel(packer.add(Call(_Job, (self._round.group, layout, False)), "group").finish())
+        self.job = Parcel(packer.add(Call(_Job, (self._round.group, layout, self._scratch_writes)), "group").finish())
+        self._reach = None
 
-    def pack(self, batch: Any, what: str) -> bytes:
-        return Packer(stays_here=self._is_inline).add(batch, what).finish()
+    def pack(self, batch: Any, what: str, stays_here: bool) -> bytes:
+        return Packer(stays_here=stays_here).add(batch, what).finish()
 
-    def unpack(self, batch: bytes) -> Any:
-        return unpack(batch)[0]
+    def unpack(self, result: bytes) -> _Result:
+        return _Result(*unpack(result)[0])
 
-    def begin(self) -> int:
-        if not self._is_inline:  # Otherwise the function runs on the originals.
+    def begin(self, *, is_here: bool) -> int:
+        if not is_here:
             with self._anatomy.reading_once():
-                self._mirror.update()
-                if self._mirror.is_outdated:
+                if self._reach is None:
+                    self._mirror.update()
+                if self._reach is not None or self._mirror.is_outdated:
                     self._pack_job(self._mirror.late_code)
         return self._round.begin()
+
+    def run_here(self, tasks: Sequence[Task]) -> Generator[_Result]:
+        self._reach = self._reach or Reach(self._anatomy, [self._gradient_of])
+        generators = self._reach.generators()
+        for task in tasks:
+            with seeding(task.seed, generators):
+                returned = self._gradient_of(unpack_own(task.batch))
+            yield _Result(*unpack_own(_submit(self._round.group, returned, task, stays_here=True)))
 
     def parcels(self, wanted: set[Hashable]) -> Mapping[Hashable, Parcel]:
         return self._mirror.parcels
 
-    def finish(self, number: int, results: list[bytes], weights: list[float]) -> PoolStep | None:
-        counts, outputs = zip(*(unpack(result)[0] for result in results), strict=True)
-        if not any(counts):
+    def finish(self, number: int, results: list[_Result], weights: list[float]) -> PoolStep | None:
+        num_counted = sum(result.is_counted for result in results)
+        if not num_counted:
             _logger.warning("the pool skipped step %d: none of its gradients is finite", number)
             return None
-        return PoolStep(number, list(outputs), sum(counts))
+        return PoolStep(number, [result.output for result in results], num_counted)
 
     def abort(self) -> None:
         self._round.abort()
@@ -285,40 +310,42 @@ class _Work(AbstractWork[PoolStep]):
 class _Job(AbstractJob):
     """The worker's side of one `WorkerPool.apply` loop: calls `gradient_of`, and submits the gradient."""
 
-    def __init__(self, group: AccumulatorGroup, layout: Layout, is_inline: bool) -> None:
-        self._group, self._is_inline = group, is_inline
+    def __init__(self, group: AccumulatorGroup, layout: Layout, scratch_writes: bool) -> None:
+        self._group = group
+        self._scratch_writes = scratch_writes
         self._mirror = WorkerMirror(layout, Anatomy(PLAIN))
+        self._watch: WriteWatch | None = None
+        self._received: list[int] = []
+        """The `id` of each object that the chief has changed since the last batch."""
 
     def receive(self, key: Place, content: bytes) -> None:
-        self._mirror.receive(key, content)
-
-    @functools.cached_property
-    def _guard(self) -> Guard:
-        graph = ObjectGraph(self._mirror.function, "gradient_of", Anatomy(PLAIN))
-        return Guard(graph, self._mirror.layout, _LOST_WRITE)
-
-    def _call(self, task: Task) -> object:
-        [batch] = unpack(task.batch)
-        with seeded(task, self._mirror.generators(), is_inline=self._is_inline):
-            return self._mirror.function(batch)
+        self._received += self._mirror.receive(key, content)
 
     def run(self, task: Task) -> Answer:
-        if self._is_inline:  # The function runs on the originals.
-            returned = self._call(task)
-        else:
-            self._guard.before_batch(task)
-            returned = self._call(task)
-            if suspects := self._guard.after_batch():
-                self._guard.check(suspects, functools.partial(self._call, task))
-        gradient, output = returned if isinstance(returned, tuple) and len(returned) == 2 else (returned, None)
-        if not isinstance(gradient, Mapping):
-            raise InvalidArgumentError(
-                f"gradient_of: must return a mapping or a pair (mapping, output); got {type(gradient).__name__}"
-            )
-        # The batch's slot is the worker's name, so the group rejects a second gradient for the same batch. The public
-        # `apply` would warn about a stale gradient for step 0, as if we had forgotten to pass the step.
-        group = self._group
-        checked = check_group(group._spec.members, gradient)
-        receipt = group._apply(checked, task.local_step, task.slot, None, task.weight, True, None, is_direct=False)
-        result = receipt.status is not ApplyStatus.SKIPPED, output
-        return Answer(Packer(stays_here=self._is_inline).add(result, "the output of gradient_of").finish())
+        function = self._mirror.function
+        if self._watch is None:
+            self._watch = WriteWatch(ObjectGraph(function, "gradient_of", Anatomy(PLAIN)), self._mirror.layout)
+        elif self._received and not self._scratch_writes:
+            self._watch.accept(self._received)
+        self._received = []
+        [batch] = unpack(task.batch)
+        with seeded(task, self._mirror.generators()):
+            returned = function(batch)
+        if not self._scratch_writes:
+            self._watch.check()
+        return Answer(_submit(self._group, returned, task, stays_here=False))
+
+
+def _submit(group: AccumulatorGroup, returned: object, task: Task, *, stays_here: bool) -> bytes:
+    """Submit the gradient that `gradient_of` has returned, and return the pickled fields of a `_Result`."""
+    gradient, output = returned if isinstance(returned, tuple) and len(returned) == 2 else (returned, None)
+    if not isinstance(gradient, Mapping):
+        raise InvalidArgumentError(
+            f"gradient_of: must return a mapping or a pair (mapping, output); got {type(gradient).__name__}"
+        )
+    # The batch's slot is the worker's name, so the group rejects a second gradient for the same batch. The public
+    # `apply` would warn about a stale gradient for step 0, as if we had forgotten to pass the step.
+    checked = check_group(group._spec.members, gradient)
+    receipt = group._apply(checked, task.local_step, task.slot, None, task.weight, True, None, is_direct=False)
+    result = receipt.status is not ApplyStatus.SKIPPED, output
+    return Packer(stays_here=stays_here).add(result, "the output of gradient_of").finish()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import gc
 import inspect
 import itertools
@@ -20,42 +22,51 @@ from gradquorum.core.inputs.arrays import as_real
 from gradquorum.core.inputs.limits import MAX_WORKERS
 from gradquorum.core.system.signals import HeldSignals
 from gradquorum.pool.actors import ActorBackend, actor_options
-from gradquorum.pool.backend import AbstractBackend, InlineBackend, worker_environment
+from gradquorum.pool.backend import AbstractBackend, worker_environment
 from gradquorum.pool.dispatcher import Dispatcher, Plan
-from gradquorum.pool.pickling import ChiefOnly
+from gradquorum.pool.fallback import Fallback, WriteError
+from gradquorum.pool.generators import restoring_globals
+from gradquorum.pool.pickling import ChiefOnly, unpack_own
 from gradquorum.pool.processes import ProcessBackend
 from gradquorum.pool.stats import PoolStats, StepClock
+from gradquorum.pool.unsent import UnsentError
 from gradquorum.pool.worker import Parcel, Task, Worker
 
 S = TypeVar("S")
+R = TypeVar("R")
 
 _logger = logging.getLogger("gradquorum")
 
 
-class AbstractWork(ABC, Generic[S]):
-    """The chief's side of one loop. `S` is the type of a step's result."""
+class AbstractWork(ABC, Generic[S, R]):
+    """The chief's side of one loop. `S` is the type of a step's result, and `R` that of a batch's."""
 
     job: Parcel
     """The job that the workers need for the current step."""
 
     @abstractmethod
-    def pack(self, batch: Any, what: str) -> bytes:
-        """Serialize a batch. `what` names the batch in error messages."""
+    def pack(self, batch: Any, what: str, stays_here: bool) -> bytes:
+        """Serialize a batch. `what` names the batch in error messages. See `Packer` for `stays_here`."""
 
     @abstractmethod
-    def unpack(self, batch: bytes) -> Any:
-        """Deserialize a batch, so that an error message can describe it."""
+    def unpack(self, result: bytes) -> R:
+        """Deserialize a worker's result."""
 
     def weigh(self, weights: list[float]) -> list[float]:
         """Adjust the weights that the user gave a step's batches, for example by normalizing them to sum to 1."""
         return weights
 
-    def rehearse(self, compute: Callable[[], list[bytes]]) -> None:
-        """Prepare for `begin`. To try the step out, call `compute`, which returns the results, and then `abort`."""
+    @abstractmethod
+    def begin(self, *, is_here: bool) -> int:
+        """Prepare a step for the workers or for `run_here`, and drop the gradients of an unfinished one.
+
+        Returns:
+            The `local_step`, the step number with which the gradients are tagged.
+        """
 
     @abstractmethod
-    def begin(self) -> int:
-        """Prepare a step, and return its `local_step`, the step number with which the workers tag their gradients."""
+    def run_here(self, tasks: Sequence[Task]) -> Generator[R]:
+        """Compute a step's batches in order, on the user's own objects. The workers then need a new job."""
 
     def parcels(self, wanted: set[Hashable]) -> Mapping[Hashable, Parcel]:
         """Return the parcels whose data has changed since the job was pickled.
@@ -65,7 +76,7 @@ class AbstractWork(ABC, Generic[S]):
         return {}
 
     @abstractmethod
-    def finish(self, number: int, results: list[bytes], weights: list[float]) -> S | None:
+    def finish(self, number: int, results: list[R], weights: list[float]) -> S | None:
         """Combine the tasks' results into the step's result. Return None to skip the loop's body for this step."""
 
     @abstractmethod
@@ -74,9 +85,6 @@ class AbstractWork(ABC, Generic[S]):
 
     def after_body(self) -> None:
         """Run checks after each iteration of the user's loop body."""
-
-    def before_last_step(self) -> None:
-        """Prepare for the last step. This is called only if the iterable of batches supports `len`."""
 
     def after_last_step(self) -> None:
         """Run checks after the batches are exhausted. A ``break`` skips this, because it could not raise."""
@@ -141,10 +149,10 @@ class _BatchReader:
     """Reads each step's batches, and serializes each batch immediately, because an iterable may reuse its memory."""
 
     def __init__(
-        self, work: AbstractWork[Any], batches: Iterable[Any], size: int, weight: Any, clock: StepClock
+        self, pack: Callable[[Any, str], bytes], batches: Iterable[Any], size: int, weight: Any, clock: StepClock
     ) -> None:
         self._clock = clock
-        self._work, self._size, self._weight = work, size, weight
+        self._serialize, self._size, self._weight = pack, size, weight
         self._batches = enumerate(batches)
         self._ahead: list[_Batch] | Exception | None = None
 
@@ -173,7 +181,7 @@ class _BatchReader:
         if not 0 <= weight < math.inf:
             raise InvalidArgumentError(f"weight of batch {number}: expected a finite number of 0 or more, got {weight}")
         self._clock.enter("moving")
-        content = self._work.pack(batch, f"batch {number}")
+        content = self._serialize(batch, f"batch {number}")
         self._clock.enter("loader")
         return _Batch(number, content, weight)
 
@@ -203,11 +211,17 @@ class Chief:
         seed: the number from which each batch's random seeds are derived.
         step: the number of the next step.
         clock: times the phases of each step. The phase "moving" is the transfer of batches and rows.
-        is_inline: whether batches run in this process, because `num_workers` is 0.
+        fallback: decides which steps the workers cannot compute.
     """
 
     def __init__(
-        self, num_workers: Any, batches_per_step: Any, seed: Any, threads_per_worker: Any, draw_seed: Callable[[], int]
+        self,
+        num_workers: Any,
+        batches_per_step: Any,
+        seed: Any,
+        threads_per_worker: Any,
+        draw_seed: Callable[[], int],
+        fallback: Fallback,
     ) -> None:
         """Validate the arguments that all pools share. If `seed` is None, call `draw_seed`."""
         self._num_workers = check_count("num_workers", num_workers, 0, most=MAX_WORKERS)
@@ -221,11 +235,18 @@ class Chief:
         self.batches_per_step = check_count("batches_per_step", given, or_none=True)
         self.num_threads = check_count("threads_per_worker", threads_per_worker)
         self.seed = draw_seed() if seed is None else check_count("seed", seed, 0, or_none=True)
-        self.step, self.is_inline = 0, not self._num_workers
+        self.step = 0
+        self.fallback = fallback
+        self._dispatcher: Dispatcher | None = None
         self._process, self._is_closed = os.getpid(), False
         self._has_warned_of_prefetch = False
         self.clock = StepClock(self._num_workers)
         self._steps: Callable[[], Steps[Any] | None] = lambda: None
+
+    @property
+    def has_workers(self) -> bool:
+        """Whether `num_workers` is above 0. Otherwise all steps run in the chief."""
+        return self._num_workers > 0
 
     def start(self, modules: Sequence[str], is_on_ray: bool, worker_options: Any) -> None:
         """Start the workers. Local worker processes are forked from a process that has imported `modules`."""
@@ -234,17 +255,29 @@ class Chief:
                 f"worker_options: must be a dict of actor options, and requires a Ray target; got "
                 f"{show(worker_options)}"
             )
+        if not self.has_workers:
+            return
         backend: AbstractBackend
-        if self.is_inline:
-            backend = InlineBackend()
-        elif is_on_ray:
+        if is_on_ray:
             backend = ActorBackend(
                 actor_options(self.num_threads, worker_options), worker_environment(self.num_threads)
             )
         else:
             backend = ProcessBackend(modules, worker_environment(self.num_threads))
         self._end = weakref.finalize(self, _close_backend, backend, self._process)
-        self.dispatcher = Dispatcher(backend, max(self._num_workers, 1))
+        self._dispatcher = Dispatcher(backend, self._num_workers)
+
+    def wait_for_tasks(self, from_step: int) -> None:
+        """Wait until no worker can still submit a gradient for step `from_step` or later."""
+        if self._dispatcher is not None:
+            self._dispatcher.wait_for_tasks(from_step)
+
+    def stats(self) -> PoolStats:
+        """Return the statistics so far."""
+        stats = self.clock.stats({} if self._dispatcher is None else self._dispatcher.stats())
+        stats.num_steps_in_chief = self.fallback.num_steps
+        stats.reason = self.fallback.reason
+        return stats
 
     def check_open(self) -> None:
         """Raise `ClosedError` if the pool is closed or belongs to another process."""
@@ -254,7 +287,7 @@ class Chief:
             raise ClosedError("this pool belongs to the process that created it, and cannot be used in a forked child")
 
     def loop(
-        self, make_work: Callable[[], AbstractWork[S]], batches: Any, weight: Any, prefetch: Any, timeout: Any
+        self, make_work: Callable[[], AbstractWork[S, R]], batches: Any, weight: Any, prefetch: Any, timeout: Any
     ) -> Steps[S]:
         """Validate a loop's arguments, call `make_work`, and return an iterator over the loop's steps."""
         self.check_open()
@@ -275,7 +308,7 @@ class Chief:
             length = -(-len(batches) // self.batches_per_step)
         except (TypeError, NotImplementedError):
             length = None
-        generator = self._run(make_work(), batches, length, weight, prefetch, timeout)
+        generator = self._run(make_work(), batches, weight, prefetch, timeout)
         steps: Steps[S]
         if length is None:
             steps = Steps(generator)
@@ -296,23 +329,18 @@ class Chief:
             )
 
     def _run(
-        self,
-        work: AbstractWork[S],
-        batches: Any,
-        length: int | None,
-        weight: Any,
-        prefetch: bool,
-        timeout: float | None,
+        self, work: AbstractWork[S, R], batches: Any, weight: Any, prefetch: bool, timeout: float | None
     ) -> Generator[S, None, None]:
         """Yield the result of each step. The user's loop body runs at the `yield`."""
+
+        def pack(batch: Any, what: str) -> bytes:
+            return work.pack(batch, what, stays_here=not self._tries_workers)
+
         self.clock.begin()
-        reader = _BatchReader(work, batches, self.batches_per_step, weight, self.clock)
-        count = 0
+        self.fallback.begin_loop()
+        reader = _BatchReader(pack, batches, self.batches_per_step, weight, self.clock)
         while step_batches := reader.read():
-            count += 1
             self.check_open()
-            if count == length:
-                work.before_last_step()
             record = self._step(work, step_batches, timeout, reader.prefetch if prefetch else None)
             self.step += 1
             if record is not None:
@@ -326,40 +354,79 @@ class Chief:
         else:
             work.after_last_step()
 
+    @property
+    def _tries_workers(self) -> bool:
+        return self.has_workers and not self.fallback.has_given_up
+
     def _step(
         self,
-        work: AbstractWork[S],
+        work: AbstractWork[S, R],
         step_batches: list[_Batch],
         timeout: float | None,
         meanwhile: Callable[[], None] | None,
     ) -> S | None:
-        """Compute one step on the workers, and call `meanwhile` as they work. On failure, discard the gradients."""
-        self.clock.enter("moving")
+        """Compute one step. Call `meanwhile` while the workers compute. On failure, discard the gradients."""
         weights = work.weigh([batch.weight for batch in step_batches])
 
-        def describe(slot: int) -> str:
-            shown = " ".join(reprlib.repr(work.unpack(step_batches[slot].content)).split())
-            return f"batch {step_batches[slot].number} (step {self.step}, slot {slot}): {shown}"
-
-        def compute(local_step: int, meanwhile: Callable[[], None] | None = None) -> list[bytes]:
-            # Read `self.step` only now, because `work.begin` may change it.
-            tasks = [
+        def begin(*, is_here: bool) -> list[Task]:
+            self.clock.enter("moving")
+            local_step = work.begin(is_here=is_here)  # This may change `self.step`.
+            self.clock.enter("computing")
+            return [
                 Task((self.seed, self.step, slot), local_step, weights[slot], batch.content)
                 for slot, batch in enumerate(step_batches)
             ]
-            self.clock.enter("computing")
-            results = self.dispatcher.run(Plan(work.job, work.parcels, tasks, describe), timeout, meanwhile)
-            self.clock.enter("moving")
-            return results
 
-        work.rehearse(lambda: compute(work.begin()))
-        local_step = work.begin()
+        describe = functools.partial(self._describe, step_batches)
+        tasks = begin(is_here=not self._tries_workers)
         try:
-            results = compute(local_step, meanwhile)
+            if not self._tries_workers:
+                results = self._run_here(work, tasks, describe)
+            else:
+                try:
+                    results = self._run_on_workers(work, tasks, describe, timeout, meanwhile)
+                except (WriteError, UnsentError) as error:
+                    self.fallback.record_failure(error)
+                    results = []
+                # This is outside the `except` block, so that the user's errors do not get ours as their context.
+                results = results or self._run_here(work, begin(is_here=True), describe)
             return work.finish(self.step, results, weights)
         except BaseException:
             work.abort()
             raise
+
+    def _run_on_workers(
+        self,
+        work: AbstractWork[S, R],
+        tasks: list[Task],
+        describe: Callable[[int], str],
+        timeout: float | None,
+        meanwhile: Callable[[], None] | None,
+    ) -> list[R]:
+        assert self._dispatcher is not None
+        results = self._dispatcher.run(Plan(work.job, work.parcels, tasks, describe), timeout, meanwhile)
+        self.fallback.record_success()
+        self.clock.enter("moving")
+        return [work.unpack(result) for result in results]
+
+    def _run_here(self, work: AbstractWork[S, R], tasks: list[Task], describe: Callable[[int], str]) -> list[R]:
+        results: list[R] = []
+        with restoring_globals(), contextlib.closing(work.run_here(tasks)) as computed:
+            try:
+                for result in computed:
+                    results.append(result)
+            except Exception as error:
+                if len(results) < len(tasks):
+                    error.add_note(f"raised in the pool's own process, for {describe(len(results))}")
+                raise
+        self.clock.enter("moving")
+        if self.has_workers:
+            self.fallback.num_steps += 1
+        return results
+
+    def _describe(self, step_batches: list[_Batch], slot: int) -> str:
+        shown = " ".join(reprlib.repr(unpack_own(step_batches[slot].content)).split())
+        return f"batch {step_batches[slot].number} (step {self.step}, slot {slot}): {shown}"
 
     def close(self) -> bool:
         """Stop any running workers, and return True. In a forked child, do nothing and return False."""
@@ -368,7 +435,8 @@ class Chief:
         with HeldSignals() as signals:
             signals.hold()
             self._is_closed = True
-            self._end()
+            if self._dispatcher is not None:
+                self._end()
         return True
 
 
@@ -396,7 +464,7 @@ class AbstractPool(ChiefOnly, ABC):
 
         The result prints as a table. This method also works after `close`.
         """
-        return self._chief.clock.stats(self._chief.dispatcher.stats())
+        return self._chief.stats()
 
     @abstractmethod
     def close(self) -> None:

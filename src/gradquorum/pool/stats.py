@@ -17,7 +17,7 @@ Phase = Literal["loader", "computing", "moving", "body"]
 
 _LABELS: dict[Phase, str] = {
     "loader": "waiting for the loader",
-    "computing": "computing in the workers",
+    "computing": "computing the batches",
     "moving": "moving batches and rows",
     "body": "the loop's body",
 }
@@ -34,15 +34,23 @@ class PoolStats(dict[int, PoolWorkerStats]):
         max_speedup: an upper bound on the speedup over the current pool, if each batch of a step had its own worker and
             its own core. None until a step has been timed.
         max_speedup_if_split: the same bound if a step's examples could be split into any number of batches.
+        num_steps_in_chief: the number of steps that your process computed because the workers could not.
+        reason: why they could not, such as the variable that your function wrote to; otherwise None.
     """
 
     num_steps: int = 0
     seconds: dict[Phase, float]
     max_speedup: float | None = None
     max_speedup_if_split: float | None = None
+    num_steps_in_chief: int = 0
+    reason: str | None = None
 
     def __str__(self) -> str:
-        lines = [*self._step_lines(), "worker  batches  median time  repeats  restarts"]
+        lines = self._step_lines()
+        if self.num_steps_in_chief:
+            lines.append(f"steps computed in this process: {self.num_steps_in_chief}, because {self.reason}")
+        if self:
+            lines.append("worker  batches  median time  repeats  restarts")
         for number, one in self.items():
             median = duration(one.median_seconds)
             lines.append(f"{number:<6}  {one.batches:7}  {median:>11}  {one.repeats:7}  {one.restarts:8}")

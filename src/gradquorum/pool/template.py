@@ -114,7 +114,7 @@ def _run_worker(connection: socket.socket) -> NoReturn:
                 context, request = decode(_read(connection, LENGTH.unpack(_read(connection, LENGTH.size))[0]))
                 if context is not None:
                     _adopt_context(*context)
-                answer = encode(worker.handle_remotely(request))
+                answer = encode(worker.handle(request))
                 connection.sendall(LENGTH.pack(len(answer)) + answer)
     except BaseException:
         traceback.print_exc()

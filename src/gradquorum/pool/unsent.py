@@ -1,7 +1,7 @@
 """The stand-in for a value that the chief cannot send to a worker.
 
-Programs hold many values that no worker needs, such as an open log file. So such a value is an error only once a worker
-uses it.
+Programs hold many values that no worker needs, such as an open log file. So such a value matters only once a worker
+uses it. That step then runs in the chief.
 """
 
 from __future__ import annotations
@@ -17,10 +17,14 @@ _USES = (
 )
 
 
-class Unsent:
-    """Raises `InvalidArgumentError` with a message on any use."""
+class UnsentError(InvalidArgumentError):
+    """A worker has used a value that it lacks."""
 
-    __slots__ = ("_message",)
+
+class Unsent:
+    """Raises `UnsentError` with a message on any use."""
+
+    __slots__ = "__weakref__", "_message"
     _message: str
 
     def __init__(self, message: str) -> None:
@@ -31,11 +35,16 @@ class Unsent:
             raise AttributeError(name)
         self._fail()
 
+    @classmethod
+    def __torch_function__(cls, function: object, types: object, args: object = (), kwargs: object = None) -> NoReturn:
+        """Keep PyTorch's functions from raising a `TypeError` instead."""
+        raise UnsentError("a tensor with an autograd graph, or a value that cannot be pickled")
+
     def __repr__(self) -> str:
         return f"<{self._message}>"
 
     def _fail(self, *arguments: object, **keywords: object) -> NoReturn:
-        raise InvalidArgumentError(self._message)
+        raise UnsentError(self._message)
 
 
 for _name in *_USES.split(), *_OPERATORS.split(), *(f"r{name}" for name in _OPERATORS.split()):

@@ -14,6 +14,11 @@ from gradquorum.torch.weights.keyed import is_keyed
 EMBEDDINGS = (torch.nn.Embedding, torch.nn.EmbeddingBag)
 
 
+def is_running_statistic(module: torch.nn.Module, name: str) -> bool:
+    """Return whether a module's buffer is a moving average like those of `BatchNorm`, which may miss some batches."""
+    return "momentum" in vars(module) and name.startswith(("running_", "num_batches_tracked"))
+
+
 class Usage(NamedTuple):
     """A parameter of a model, and the modules that hold it.
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import functools
 
 import pytest
 
@@ -69,16 +70,17 @@ def check_script(seed, pools, folder):
     """Compare one process with `pools`, which maps a label to a model and its pool."""
     script = write_script(seed)
     print(*script.sources(), sep="\n")
-    plain = PlainLoop(make_model(), BATCHES_PER_STEP)
-    expected = script.run(folder, plain.model, lambda loss_of: plain.backward(loss_of, BATCHES))
     states, runs = {}, {}
     for label, (model, pool) in pools.items():
+        plain = PlainLoop(make_model(), BATCHES_PER_STEP, on_workers=label != "0 workers")
+        expected = script.run(folder, plain.model, functools.partial(plain.backward, batches=BATCHES))
         reset(model)
         pool.step = 0
-        runs[label] = script.run(folder, model, lambda loss_of: pool.backward(loss_of, BATCHES, timeout=TIMEOUT))  # noqa: B023
+        runs[label] = script.run(folder, model, functools.partial(pool.backward, batches=BATCHES, timeout=TIMEOUT))
         states[label] = copy.deepcopy(model.state_dict())
-    habits.check_outputs(expected, runs)
-    torch.testing.assert_close(states, dict.fromkeys(states, plain.model.state_dict()), rtol=1e-9, atol=1e-11)
+        habits.check_outputs(expected, runs)
+        torch.testing.assert_close(states[label], plain.model.state_dict(), rtol=1e-9, atol=1e-11)
+        assert pool.stats().reason is None
     return states
 
 

@@ -16,9 +16,9 @@ from gradquorum.torch.pool.chief import Backward  # noqa: E402
 pytestmark = [pytest.mark.usefixtures("by_value", "preloaded_torch"), pytest.mark.linux]
 
 
-@pytest.fixture(scope="module", params=[0, 2], ids=["inline", "workers"])
-def pool(request):
-    with gq.torch.WorkerPool(holder := nn.Sequential(), request.param, batches_per_step=2) as pool:
+@pytest.fixture(scope="module")
+def pool():
+    with gq.torch.WorkerPool(holder := nn.Sequential(), 2, batches_per_step=2) as pool:
         pool.holder = holder
         yield pool
 
@@ -30,19 +30,19 @@ def steps(pool, model, read, count=6):
         yield step.outputs
 
 
-def check_follows(pool, model, read, change):
-    seen = set()
+def check_follows(pool, model, read, change, num_steps_in_chief=0):
+    seen, before = set(), pool.stats().num_steps_in_chief
     for number, outputs in enumerate(steps(pool, model, read)):
         assert outputs == [read(model)] * 2
         seen.add(outputs[0])
         change(number + 2)
-    assert len(seen) == 6
+    assert (len(seen), pool.stats().num_steps_in_chief - before) == (6, num_steps_in_chief)
 
 
 @pytest.fixture
 def sent(pool, monkeypatch):
     """The size of the parcels in each request to a worker."""
-    sizes, backend = [], pool._chief.dispatcher.backend
+    sizes, backend = [], pool._chief._dispatcher.backend
     send = backend.send
 
     def record(worker, request):
@@ -95,7 +95,7 @@ def test_body_and_loss_may_both_change_one_dict_on_the_model(pool):
     model = Model()
     model.options = {"scales": [1], "last": None}
     check_follows(
-        pool, model, read, lambda value: (model.options["scales"].insert(0, value), model.options.pop("last"))
+        pool, model, read, lambda value: (model.options["scales"].insert(0, value), model.options.pop("last")), 6
     )
 
 
@@ -162,10 +162,10 @@ def test_chief_reads_a_constant_once_per_step(pool, monkeypatch):
     model.register_buffer("features", features := model.config.weights)
     checksum, begin = anatomy.checksum, Backward.begin
 
-    def recording(work):
+    def recording(work, **options):
         with monkeypatch.context() as patch:
             patch.setattr(anatomy, "checksum", lambda content: sizes.append(content.nbytes) or checksum(content))
-            return begin(work)
+            return begin(work, **options)
 
     monkeypatch.setattr(Backward, "begin", recording)
     list(steps(pool, model, lambda model: features[0] + model.config.weights[0]))

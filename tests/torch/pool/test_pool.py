@@ -54,9 +54,15 @@ def pool_for(request):
         request.addfinalizer(pool.close)
 
     class Pool:
+        has_workers = bool(request.param)
+
         def __init__(self, model):
             holder.add_module("m", model)
             pool.step = 0
+            self._before = pool.stats().num_steps_in_chief
+
+        def num_steps_in_chief(self):
+            return pool.stats().num_steps_in_chief - self._before
 
         def backward(self, loss_of, batches, **options):
             return pool.backward(lambda holder, batch: loss_of(holder.m, batch), batches, timeout=TIMEOUT, **options)
@@ -80,11 +86,11 @@ def call(model, batch):
     return model(batch)
 
 
-def check_like_one_process(pool_for, model, loss_of=call, body=None, batches=BATCHES, **options):
+def check_like_one_process(pool_for, model, loss_of=call, body=None, batches=BATCHES, writes=False, **options):
     """Train a model with a pool and a copy without, and compare gradients and state at each step."""
     model = model.double()
     models = model, copy.deepcopy(model)
-    loops = pool_for(model), PlainLoop(models[1], 3)
+    loops = pool_for(model), PlainLoop(models[1], 3, on_workers=pool_for.has_workers and not writes)
     for ours, theirs in zip(*(loop.backward(loss_of, batches, **options) for loop in loops), strict=True):
         assert (ours.number, ours.loss) == (theirs.number, pytest.approx(theirs.loss, rel=1e-9))
         for got, expected in zip(*(one.parameters() for one in models), strict=True):
@@ -98,12 +104,13 @@ def check_like_one_process(pool_for, model, loss_of=call, body=None, batches=BAT
                 torch.manual_seed(ours.number)
                 body and body(one, ours.number)
         torch.testing.assert_close(*(one.state_dict() for one in models), rtol=1e-9, atol=1e-11)
+    assert bool(loops[0].num_steps_in_chief()) == (pool_for.has_workers and writes)
     return models
 
 
 def test_gradients_and_buffers_match_one_process(pool_for):
     model, _ = check_like_one_process(pool_for, Net())
-    assert model.head[1].num_batches_tracked == 5
+    assert model.head[1].num_batches_tracked == (5 if pool_for.has_workers else 14)
 
 
 def test_unequal_batches_are_weighted_as_in_one_process(pool_for):
@@ -178,7 +185,7 @@ def test_in_place_changes_to_plain_attributes_are_synchronized(pool_for):
     for step in pool_for(model).backward(loss_of, range(9)):
         assert model.weight.grad.item() == pytest.approx((step.number + 1) ** 3)
         model.config.factor = model.options["factor"] = model.array[0] = step.number + 2
-    assert history == [0, 3, 6]
+    assert history == list(range(9))
 
 
 def test_replaced_item_in_a_long_container_is_synchronized(pool_for):
@@ -189,7 +196,7 @@ def test_replaced_item_in_a_long_container_is_synchronized(pool_for):
     model = nn.Linear(1, 1)
     model.messages, model.last = dict.fromkeys(range(1000), 1), [None] * 1000
     for step in pool_for(model).backward(loss_of, range(9)):
-        assert (model.weight.grad.item(), model.last[70]) == (pytest.approx(step.number + 1), 3 * step.number)
+        assert (model.weight.grad.item(), model.last[70]) == (pytest.approx(step.number + 1), 3 * step.number + 2)
         model.messages[70] = step.number + 2
 
 
@@ -230,7 +237,7 @@ def test_cache_that_the_loss_clears_is_cleared_in_the_chief(pool_for, has_graph)
         model.cache = model.weight * 2 if has_graph else model.weight.detach() * 2
 
 
-def test_cache_with_a_graph_is_recomputed_for_each_batch(pool_for):
+def test_cache_with_a_graph_serves_all_batches_of_a_step(pool_for):
     def loss_of(model, ids):
         if getattr(model, "cache", None) is None:
             model.cache = model.weight.tanh()
@@ -238,18 +245,20 @@ def test_cache_with_a_graph_is_recomputed_for_each_batch(pool_for):
 
     model = nn.Embedding(30, 2)
     model.cache = None
-    assert check_like_one_process(pool_for, model, loss_of)[0].cache is None
+    check_like_one_process(pool_for, model, loss_of, lambda model, _: setattr(model, "cache", None), writes=True)
 
 
 @pytest.mark.parametrize("alias", [lambda bank: bank, lambda bank: bank.data], ids=["seen", "unseen"])
 def test_large_buffer_written_by_every_batch_is_synchronized(pool_for, alias):
     def write(bank):
-        return alias(bank).mul_(2).add_(1)  # Adding alone would be a running total, which raises.
+        return alias(bank).mul_(2).add_(1)
 
     model = nn.Linear(1, 1)
     model.register_buffer("bank", torch.zeros(100_000))
-    check_like_one_process(pool_for, model, lambda model, _: model.weight.sum() * write(model.bank)[5].clone())
-    assert model.bank[0] == 31
+    check_like_one_process(
+        pool_for, model, lambda model, _: model.weight.sum() * write(model.bank)[5].clone(), writes=True
+    )
+    assert model.bank[0] == 2**14 - 1
 
 
 def reverse(array):
@@ -293,14 +302,20 @@ def test_rare_write_is_synchronized_at_any_size(pool_for, kind):
             write(model.data)
 
 
-def test_late_write_by_the_loss_function_raises_before_the_loop_ends():
-    model = nn.Linear(1, 1)
-    model.bank = torch.zeros(100_000)
-    with (
-        gq.torch.WorkerPool(model, 0) as pool,
-        pytest.raises(gq.InvalidArgumentError, match="bank: this value was modified"),
-    ):
-        list(pool.backward(lambda model, number: model.bias.sum() + model.bank.data.add_(number == 5)[0], range(8)))
+@pytest.mark.parametrize("kind", LARGE)
+def test_late_write_by_the_loss_function_arrives_at_any_size(pool_for, kind):
+    make, write, read = LARGE[kind]
+
+    def loss_of(model, number):
+        if number == 22:
+            write(model.data)
+        return model.bias.sum(), float(read(model.data))
+
+    model, changed = nn.Linear(1, 1), make()
+    model.data = make()
+    write(changed)
+    outputs = [output for step in pool_for(model).backward(loss_of, iter(range(36))) for output in step.outputs]
+    assert outputs == [float(read(make()))] * 22 + [float(read(changed))] * 14
 
 
 @pytest.mark.parametrize(("step_seconds", "names"), [(0.05, ["history"]), (1, [])])
@@ -309,7 +324,7 @@ def test_state_that_is_slow_to_send_warns_once(caplog, monkeypatch, step_seconds
     monkeypatch.setattr("gradquorum.pool.mirror.costs.monotonic", itertools.count(0, step_seconds).__next__)
     model = nn.Linear(1, 1)
     model.history = []
-    with gq.torch.WorkerPool(model, 0) as pool:
+    with gq.torch.WorkerPool(model, 1) as pool:
         for step in pool.backward(lambda model, _: model.bias.sum(), range(25)):
             model.history.append(step.loss)
     assert [message.split()[0] for message in caplog.messages] == names
@@ -341,7 +356,7 @@ def test_constant_that_is_slow_to_read_warns_once_and_the_cures_work(
     else:
         np.save(tmp_path / "features.npy", large.numpy())
         features = np.load(tmp_path / "features.npy", mmap_mode="r" if kind == "mapped" else None)
-    with gq.torch.WorkerPool(model, 0) as pool:
+    with gq.torch.WorkerPool(model, 1) as pool:
         for _ in range(2):
             list(pool.backward(lambda model, _: model.bias.sum() + model.features[0] + features[0], range(25)))
     assert [message.split()[0] for message in caplog.messages] == names
@@ -362,7 +377,7 @@ def test_unchanged_state_is_sent_once_and_a_view_sends_only_its_elements(workers
     (holder, pool), sizes = workers, []
     holder.add_module("m", nn.Embedding(1 << 18, 4, sparse=True))
     holder.m.register_buffer("features", torch.ones(1 << 20))
-    backend = pool._chief.dispatcher.backend
+    backend = pool._chief._dispatcher.backend
     monkeypatch.setattr(
         backend, "send", lambda *both, send=backend.send: sizes.append(len(pickle.dumps(both))) or send(*both)
     )
@@ -373,9 +388,7 @@ def test_unchanged_state_is_sent_once_and_a_view_sends_only_its_elements(workers
 
 
 def test_tied_parametrized_and_captured_modules_train_in_workers(pool_for):
-    model = nn.Sequential(
-        nn.Embedding(30, 4), nn.utils.parametrizations.spectral_norm(nn.Linear(4, 4)), nn.Linear(4, 30)
-    )
+    model = nn.Sequential(nn.Embedding(30, 4), nn.utils.parametrizations.weight_norm(nn.Linear(4, 4)), nn.Linear(4, 30))
     model[2].weight = model[0].weight
     check_like_one_process(pool_for, model, lambda model, ids: model(ids).square().mean())
     next(pool_for(model).backward(lambda _, ids: model(ids).sum(), BATCHES))
@@ -405,7 +418,7 @@ def test_loss_can_be_a_method_of_a_trainer_that_holds_the_pool():
 
     trainer = Trainer()
     trainer.model = nn.Linear(1, 1)
-    with gq.torch.WorkerPool(trainer.model, 0) as trainer.pool:
+    with gq.torch.WorkerPool(trainer.model, 1) as trainer.pool:
         next(trainer.pool.backward(trainer.loss, [3]))
     assert trainer.model.bias.grad == 3
 
@@ -437,18 +450,19 @@ WRITES = {
 
 @pytest.mark.parametrize("when", [0, 10], ids=["at once", "later"])
 @pytest.mark.parametrize("write", WRITES)
-def test_write_to_a_parameter_raises_and_changes_nothing(pool_for, write, when):
+def test_write_to_a_parameter_gives_the_result_of_one_process(pool_for, write, when):
     def loss_of(model, number, write=WRITES[write]):
         if number == when:
             write(model.emb)
         return model.emb(torch.arange(30)).sum()
 
-    model = Net()
-    before, pool = model.emb.weight.detach().clone(), pool_for(model)
-    with pytest.raises(gq.InvalidArgumentError, match=r"m.emb.weight: loss_of must only read .* loop's body"):
-        list(pool.backward(loss_of, range(12)))
-    assert torch.equal(model.emb.weight, before)
-    assert [step.loss for step in pool.backward(loss_of, [1] * 6)] == pytest.approx([before.sum().item()] * 2, abs=1e-4)
+    def train(make_loop):
+        torch.manual_seed(0)
+        model = Net()
+        losses = [step.loss for step in make_loop(model).backward(loss_of, range(15))]
+        return losses, model.emb.weight, model.emb.weight.grad.to_dense()
+
+    torch.testing.assert_close(train(pool_for), train(lambda model: PlainLoop(model, 3)), rtol=1e-5, atol=1e-5)
 
 
 OUTSIDE = nn.Linear(1, 1)
@@ -480,7 +494,7 @@ OUTSIDE = nn.Linear(1, 1)
     ],
 )
 def test_bad_loss_or_batch_is_rejected_and_leaves_the_model_unchanged(pool_for, loss_of, batch, words):
-    model = Net()
+    model = Net().train(pool_for.has_workers)  # Without workers, the failed batch updates the model's statistics.
     before, model.scale.grad = copy.deepcopy(model.state_dict()), torch.tensor(7.0)
     with pytest.raises(gq.InvalidArgumentError, match=words):
         next(pool_for(model).backward(loss_of, [batch]))

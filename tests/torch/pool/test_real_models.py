@@ -1,6 +1,7 @@
 """Unmodified pykeen and PyTorch Geometric models train in a pool as they do in a single process."""
 
 import contextlib
+import functools
 import types
 import warnings
 
@@ -24,6 +25,7 @@ _generator = torch.Generator().manual_seed(0)
 TRIPLES = torch.stack([torch.randint(n, (64,), generator=_generator) for n in (NUM_NODES, NUM_RELATIONS, NUM_NODES)], 1)
 FEATURES = torch.randn(NUM_NODES, 5, dtype=torch.float64, generator=_generator)
 EDGES, BATCHES, HELD_OUT = TRIPLES[:56, ::2].T, TRIPLES[:56].split(8), TRIPLES[56:]
+ON_WORKERS = functools.partial(PlainLoop, on_workers=True)
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -52,11 +54,11 @@ class Accumulation:
             yield types.SimpleNamespace(loss=loss.item())
 
 
-def case(model, loss_of, validate, after_step=lambda model: None, plain=PlainLoop):
+def case(model, loss_of, validate, after_step=lambda model: None, plain=ON_WORKERS):
     return types.SimpleNamespace(**locals())
 
 
-def of_pykeen(name, plain=PlainLoop, **options):
+def of_pykeen(name, plain=ON_WORKERS, **options):
     from pykeen.models import model_resolver
     from pykeen.triples import CoreTriplesFactory
 
@@ -86,7 +88,7 @@ def score_edges(nodes, triples):
     return (nodes[triples[:, 0]] * nodes[triples[:, 2]]).sum(1)
 
 
-def of_encoder(model, encode=lambda model: model(FEATURES, EDGES), plain=PlainLoop):
+def of_encoder(model, encode=lambda model: model(FEATURES, EDGES), plain=ON_WORKERS):
     def loss_of(model, triples):
         return torch.nn.functional.softplus(score_edges(encode(model), triples)).mean()
 

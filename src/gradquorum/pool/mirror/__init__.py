@@ -8,5 +8,5 @@ what has changed, and sends only that. The workers change their copies in place,
 * `snapshots.py` detects that a value has changed.
 * `graph.py` numbers the mutable objects, and finds their changes.
 * `chief.py` pickles the changes. `worker.py` finds the copies, and changes them.
-* `guards.py` rejects what a worker cannot do in the chief's place, such as adding to a meter.
+* `writes.py` finds what the function itself changes in a worker. `hashes.py` stops it from hashing a string there.
 """

@@ -239,6 +239,10 @@ class Anatomy:
         """Return a value that takes no time to compute, and that differs after some changes."""
         return (thing.shape, thing.dtype) if isinstance(thing, np.ndarray) else None
 
+    def is_trainable(self, array: object) -> bool:
+        """Return whether an array can get a gradient. NumPy's never do."""
+        return False
+
     def num_bytes(self, array: object) -> int:
         """Return the size of an array's elements."""
         return cast(np.ndarray, array).nbytes

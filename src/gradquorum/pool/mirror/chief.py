@@ -36,17 +36,14 @@ class ChiefMirror:
         what: str,
         anatomy: Anatomy,
         *,
-        is_inline: bool,
         instances: Iterable[object] = (),
         late_code: Iterable[object] = (),
     ) -> None:
         """Record the state of all that `function` can reach, as `ObjectGraph` does.
 
-        `is_inline` says whether the worker runs in this process. `late_code` is the last mirror's, so that a loop that
-        alternates between two functions needs only two new jobs.
+        `late_code` is the last mirror's, so that a loop that alternates between two functions needs only two new jobs.
         """
         self._anatomy = anatomy
-        self._is_inline = is_inline
         self.late_code = list(late_code)
         self.graph = ObjectGraph(function, what, anatomy, instances, self.late_code)
         self.parcels: dict[Hashable, Parcel] = {}
@@ -89,13 +86,12 @@ class ChiefMirror:
         self.is_outdated = True
         return False
 
-    def pack(self, key: Hashable, value: object, what: str, reduce: Reducer) -> bytes:
+    def pack(self, value: object, what: str, reduce: Reducer) -> bytes:
         """Pickle the new value of an attribute of one of the `instances` in full, for `WorkerMirror.unpack`."""
-        self.graph.detach(key)
         return self._pack(value, what, reduce, self.graph.root_references())
 
     def _pack(self, value: object, what: str, reduce: Reducer, references: Mapping[int, int]) -> bytes:
-        packer = ChangePacker(self._anatomy.rules.known, self.graph.reach, references, stays_here=self._is_inline)
+        packer = ChangePacker(self._anatomy.rules.known, self.graph.reach, references)
         content = packer.pack(value, what, reduce)
         self.late_code += packer.new_code
         self.is_outdated |= bool(packer.new_code)

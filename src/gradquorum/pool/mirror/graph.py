@@ -255,9 +255,9 @@ class ObjectGraph:
         if self._attached.pop(key, None):
             self._has_lost_nodes = True
 
-    def layout(self, *, is_inline: bool) -> Layout:
+    def layout(self) -> Layout:
         """Return the argument of `WorkerMirror`, to pickle with the job. Call this once, after `attach`."""
-        layout = self._layout._replace(originals=frozenset(self._nodes) if is_inline else ())
+        layout = self._layout
         self._numbers = {}
         self._layout = Layout({}, {}, {})
         return layout

@@ -19,10 +19,10 @@ class ChangePacker(VariablePacker):
         new_code: the user's functions, classes and modules in the value that are not in the job's reach.
     """
 
-    def __init__(self, known: Known, reach: Reach, references: Mapping[int, int], *, stays_here: bool) -> None:
+    def __init__(self, known: Known, reach: Reach, references: Mapping[int, int]) -> None:
         """Start a message. `references` maps the `id` of objects that the workers already have to their numbers."""
         self._references = references
-        super().__init__(None, known, stays_here=stays_here)
+        super().__init__(None, known)
         self._reach = reach
         self._generators: list[object] = []
         self.new_code: list[object] = []

@@ -10,7 +10,9 @@ import collections
 import contextlib
 import types
 from collections.abc import Iterable
+from typing import cast
 
+from gradquorum.pool.generators import Generator, is_own_generator
 from gradquorum.pool.installed import is_users
 from gradquorum.pool.language import resolved
 from gradquorum.pool.mirror.anatomy import SCALARS, Anatomy, Kind, attributes_of, items_in, without_scalars
@@ -33,7 +35,7 @@ class Reach:
     Attributes:
         functions: the user's functions, one for each `code_key`.
         definitions: the user's classes and modules, by `id`.
-        opaque: the objects that only their pickle describes.
+        leaves: the trainable arrays, the random generators, and the objects that only their pickle describes.
     """
 
     def __init__(self, anatomy: Anatomy, roots: Iterable[object], instances: Iterable[object] = ()) -> None:
@@ -41,7 +43,7 @@ class Reach:
         self._anatomy = anatomy
         self.functions: dict[tuple[int, int], types.FunctionType] = {}
         self.definitions: dict[int, type | types.ModuleType] = {}
-        self.opaque: list[object] = []
+        self.leaves: list[object] = []
         self._named = collections.defaultdict[int, set[str]](set)
         """For the `id` of each dict of global variables, the names that its functions use."""
         self._whole: set[int] = set()
@@ -59,6 +61,10 @@ class Reach:
         return {
             name: value for name, value in space.copy().items() if name in named or (is_whole and not is_internal(name))
         }
+
+    def generators(self) -> list[tuple[Generator, int]]:
+        """Return the user's random generators, for `generators.seeding`."""
+        return [(cast("Generator", one), 0) for one in self.leaves if is_own_generator(one)]
 
     def _search(self) -> None:
         seen: dict[int, object] = {}  # Holding the objects keeps their ids from being reused.
@@ -89,8 +95,12 @@ class Reach:
                 self._pending += attributes_of(thing)[0].values()
             case Kind.CONTAINER:
                 self._pending += without_scalars(items_in(thing))
+            case Kind.ARRAY if self._anatomy.is_trainable(thing):
+                self.leaves.append(thing)
+            case Kind.GENERATOR:
+                self.leaves.append(thing)
             case Kind.OPAQUE:
-                self.opaque.append(thing)
+                self.leaves.append(thing)
                 with contextlib.suppress(Exception):  # If it cannot be pickled, no worker gets its parts.
                     self._pending.extend(pickled_parts(thing, self._anatomy.rules))
 

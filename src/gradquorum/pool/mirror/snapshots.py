@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import collections
-from collections.abc import Collection, Container, Sized
+from collections.abc import Collection, Container
 
 import numpy as np
 
@@ -13,10 +12,9 @@ from gradquorum.pool.generators import is_own_generator
 from gradquorum.pool.mirror.anatomy import SCALARS, Anatomy, Kind, attributes_of, items_in, without_scalars
 from gradquorum.pool.variables import holds
 
-_QUICK_ITEMS = 1 << 15
-"""A quick check compares at most this many items of containers."""
-_QUICK_ARRAYS = 64
-"""A quick check looks at no more than this many arrays, and reads only the small ones."""
+_MANY_ITEMS = 1 << 15
+_MANY_ARRAYS = 64
+"""After this many arrays, the tiny ones are read together."""
 _TINY_BYTES = 1 << 14
 _JOINED_ARRAYS = 4096
 """Tiny arrays are copied into one buffer, this many at a time, and get one checksum."""
@@ -76,7 +74,7 @@ class Snapshot:
     Attributes:
         borders: the `id` of each object at which the snapshot stopped, because something else watches that object.
         has_generator: whether the value holds one of the user's random generators.
-        is_large: whether `has_changed_quickly` can miss a change.
+        is_large: whether `has_changed` may take long.
     """
 
     def __init__(
@@ -93,15 +91,11 @@ class Snapshot:
         self._anatomy = anatomy
         self.borders: set[int] = set()
         self.has_generator = False
-        self._quick_containers: list[object] = []
-        self._slow_containers: list[object] = []
+        self.is_large = False
+        self._containers: list[object] = []
         self._kept: list[object] = []
-        self._lengths: list[tuple[Sized, int]] = []
-        self._headers: list[tuple[object, object]] = []
-        self._quick_summaries: list[tuple[object, Kind, object]] = []
-        self._slow_summaries: list[tuple[object, Kind, object]] = []
+        self._summaries: list[tuple[object, Kind, object]] = []
         self._tiny_arrays = _TinyArrays(anatomy)
-        self._num_quick_items = 0
         self._mutable: set[int] = set()
         seen = {id(value)} if opens_value else set()
         level = self._open(value) if opens_value else [value]
@@ -116,10 +110,9 @@ class Snapshot:
                 else:
                     following += self._open(thing)
             level = following
-        self._quick_items = Items(self._quick_containers, self._kept)
-        self._slow_items = Items(self._slow_containers, self._kept)
+        self._items = Items(self._containers, self._kept)
         self._tiny_summary = self._tiny_arrays.summary()
-        self.is_large = bool(self._slow_items or self._slow_summaries or self._tiny_summary)
+        self.is_large |= len(self._kept) > _MANY_ITEMS or len(self._summaries) >= _MANY_ARRAYS
 
     def _open(self, thing: object) -> Collection[object]:
         """Record the state of one object, and return the objects that it refers to."""
@@ -130,44 +123,31 @@ class Snapshot:
             self._mutable.add(id(thing))
         if kind is Kind.CONTAINER:
             items = items_in(thing)
-            self._add_container(thing, items)
+            self._containers.append(thing)
+            self._kept += items
             return items
         if kind is Kind.INSTANCE:
             attributes, containers = attributes_of(thing)
-            for container in containers:
-                self._add_container(container, items_in(attributes))
+            self._containers += containers
+            self._kept += items_in(attributes)
             return attributes.values()
         if kind in (Kind.ARRAY, Kind.GENERATOR, Kind.OPAQUE):
             self._add_summary(thing, kind)
         return ()
 
-    def _add_container(self, container: object, items: list[object]) -> None:
-        self._kept += items
-        if self._num_quick_items + len(items) < _QUICK_ITEMS:
-            self._num_quick_items += 1 + len(items)
-            self._quick_containers.append(container)
-        else:
-            self._slow_containers.append(container)
-            if isinstance(container, list | dict | set | collections.deque) and len(self._lengths) < _QUICK_ARRAYS:
-                self._lengths.append((container, len(container)))
-
     def _add_summary(self, thing: object, kind: Kind) -> None:
-        is_quick = len(self._headers) + len(self._quick_summaries) < _QUICK_ARRAYS
-        if not is_quick and kind is Kind.ARRAY and self._tiny_arrays.add(thing):
+        if len(self._summaries) >= _MANY_ARRAYS and kind is Kind.ARRAY and self._tiny_arrays.add(thing):
             return
-        header = self._anatomy.header(thing)
-        summaries = self._slow_summaries
-        if is_quick:
-            if kind is Kind.ARRAY and self._anatomy.num_bytes(thing) <= SMALL_BYTES:
-                summaries = self._quick_summaries
-            else:
-                self._headers.append((thing, header))
-        summaries.append((thing, kind, (header, self._anatomy.summary(thing, kind))))
+        self._summaries.append((thing, kind, self._summary_of(thing, kind)))
+        self.is_large |= kind is not Kind.ARRAY or self._anatomy.num_bytes(thing) > SMALL_BYTES
         if kind is not Kind.ARRAY and not self.has_generator:
             self.has_generator = holds(thing, is_own_generator, self._anatomy.rules)
 
+    def _summary_of(self, thing: object, kind: Kind) -> object:
+        return self._anatomy.header(thing), self._anatomy.summary(thing, kind)
+
     def __bool__(self) -> bool:
-        return bool(self._quick_items or self._quick_summaries) or self.is_large
+        return bool(self._items or self._summaries)
 
     def holds_any(self, ids: Collection[int]) -> bool:
         """Return whether the value holds a mutable object with one of these ids."""
@@ -175,29 +155,12 @@ class Snapshot:
 
     def has_changed(self) -> bool:
         """Return whether anything has changed. This reads the whole value."""
-        if self.has_changed_quickly():
+        if self._items.have_changed():
             return True
-        return self.is_large and (
-            self._slow_items.have_changed()
-            or self._differ(self._slow_summaries)
-            or self._tiny_arrays.summary() != self._tiny_summary
-        )
-
-    def has_changed_quickly(self) -> bool:
-        """Return whether a check that takes little time, whatever the value's size, finds a change."""
-        if self._quick_items.have_changed():
-            return True
-        for container, length in self._lengths:
-            if len(container) != length:
+        for thing, kind, summary in self._summaries:
+            if self._summary_of(thing, kind) != summary:
                 return True
-        for thing, header in self._headers:
-            if self._anatomy.header(thing) != header:
-                return True
-        return bool(self._quick_summaries) and self._differ(self._quick_summaries)
-
-    def _differ(self, summaries: list[tuple[object, Kind, object]]) -> bool:
-        anatomy = self._anatomy
-        return any((anatomy.header(thing), anatomy.summary(thing, kind)) != old for thing, kind, old in summaries)
+        return self._tiny_summary is not None and self._tiny_arrays.summary() != self._tiny_summary
 
 
 def is_same(old: object, new: object) -> bool:

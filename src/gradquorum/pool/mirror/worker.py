@@ -6,7 +6,7 @@ import contextlib
 import enum
 import functools
 import sys
-from collections.abc import Callable, Container, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import NamedTuple, cast
 
 from gradquorum.pool.generators import Generator, is_own_generator
@@ -46,8 +46,6 @@ class Layout(NamedTuple):
     """The names of the user's modules, by number. A worker may not have imported them all."""
     links: dict[int, list[tuple[Link, int]]]
     """For an object's number, the ways to the objects that it refers to, and their numbers."""
-    originals: Container[int] = ()
-    """If the worker runs inside the chief, the `id` of each numbered object. These need no changes."""
     string_hash: int = hash(HASHED)
     """The chief's hash of `HASHED`."""
 
@@ -113,7 +111,7 @@ class WorkerMirror:
             if place.variable is None:
                 raise
             value = Unsent(unpicklable(place.variable, error))
-        copies = [copy for copy in self._copies.get(place.number, ()) if id(copy) not in self.layout.originals]
+        copies = self._copies.get(place.number, [])
         for copy in copies:
             if place.variable is None:
                 self._anatomy.overwrite(copy, value)

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
-import dataclasses
-import types
 from collections.abc import Callable
 from typing import cast
 
@@ -28,12 +25,6 @@ def is_dense(value: object) -> bool:
     if not isinstance(value, Tensor) or type(value) not in (Tensor, nn.Parameter):
         return False
     return value.layout is torch.strided and value.is_cpu and not (value.is_quantized or value.is_nested)
-
-
-def is_record(value: object) -> bool:
-    """Return whether a value is an object that only holds fields, such as an instance of a dataclass."""
-    has_fields = isinstance(value, types.SimpleNamespace | argparse.Namespace) or dataclasses.is_dataclass(type(value))
-    return has_fields and hasattr(value, "__dict__") and not isinstance(value, nn.Module)
 
 
 def _version(tensor: Tensor) -> int | None:
@@ -67,6 +58,10 @@ class TorchAnatomy(Anatomy):
             return _version(thing), thing.shape, thing.dtype, thing.requires_grad, address_of(thing)
         with _compat.unguarded():
             return _version(thing)
+
+    def is_trainable(self, array: object) -> bool:
+        # A frozen parameter may be unfrozen later.
+        return isinstance(array, nn.Parameter) or (isinstance(array, Tensor) and array.requires_grad and array.is_leaf)
 
     def memory_of(self, array: object) -> memoryview | None:
         if not isinstance(array, Tensor):
@@ -122,25 +117,3 @@ class SharingAnatomy(TorchAnatomy):
 
     def summary(self, thing: object, kind: Kind) -> object:
         return self._reader.summary(thing, kind) if kind is Kind.ARRAY else super().summary(thing, kind)
-
-
-class PlainAnatomy(TorchAnatomy):
-    """Takes all but plain data for constants. Only tensors, arrays, containers and records go back to the chief."""
-
-    def kind_of(self, thing: object) -> Kind:
-        kind = super().kind_of(thing)
-        if kind is Kind.CONTAINER or isinstance(thing, Tensor | np.ndarray | tuple) or is_record(thing):
-            return kind
-        return Kind.CONSTANT
-
-
-class GuardedAnatomy(TorchAnatomy):
-    """Takes PyTorch's own layers for constants, so that a teacher's `BatchNorm` may run in training mode."""
-
-    def kind_of(self, thing: object) -> Kind:
-        kind = super().kind_of(thing)
-        if kind is not Kind.INSTANCE or not isinstance(thing, nn.Module) or type(thing) is nn.Module:
-            return kind
-        is_layer = type(thing).__module__.startswith("torch.nn.") and next(thing.children(), None) is None
-        is_norm = "track_running_stats" in vars(thing)  # This includes the program's subclasses of `BatchNorm`.
-        return Kind.CONSTANT if is_layer or is_norm else kind

@@ -12,6 +12,7 @@ from torch.nn.utils.parametrize import is_parametrized
 
 from gradquorum.core.inputs.frameworks import with_memory
 from gradquorum.pool.pickling import set_attributes
+from gradquorum.pool.unsent import Unsent
 from gradquorum.torch import _compat
 from gradquorum.torch.pool.captures import ForeignTensorError
 from gradquorum.torch.pool.compiled import load_script, reduce_compiled
@@ -65,16 +66,13 @@ def has_graph(thing: Any) -> bool:
 
 
 def as_state(thing: Any) -> Any:
-    """Pickle a model's state. A tensor with an autograd graph becomes None, because graphs cannot span processes."""
+    """Pickle a model's state, or what the loss function captures. Autograd graphs cannot span processes."""
     if has_graph(thing):
-        return _nothing, ()
+        message = f"a tensor of shape {list(thing.shape)} has an autograd graph. Detach it, or compute it in loss_of"
+        return Unsent, (message,)
     if type(thing) is weakref.ref:  # Recurrent layers hold weak references to their weights.
         return _reference, (thing(),)
     return as_input(thing)
-
-
-def _nothing() -> None:
-    return None
 
 
 def _reference(target: Any) -> Any:
@@ -83,10 +81,7 @@ def _reference(target: Any) -> Any:
 
 
 def as_input(thing: Any) -> Any:
-    """Pickle a batch, or an object that the loss function captures. Reject tensors that require a gradient.
-
-    The loss function may still capture the model's parameters, because a different reducer pickles those.
-    """
+    """Pickle a batch. Reject tensors that require a gradient."""
     if isinstance(thing, torch.Tensor) and thing.requires_grad:
         raise ForeignTensorError(thing)
     if type(thing) is torch.Tensor:
@@ -122,8 +117,6 @@ def as_variable(thing: object) -> Any:
         return reduce_parameter(thing)
     if isinstance(thing, _compat.SCRIPTED_MODULE):
         return load_script, (thing.save_to_buffer(),)
-    if isinstance(thing, torch.Tensor):
-        return as_input(thing)
     return as_state(thing)
 
 

@@ -8,12 +8,15 @@ from collections.abc import Hashable, Mapping, Sequence
 from typing import Any
 
 from gradquorum.api.parameters import Parameters
-from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.pool.worker import Parcel, Task
 
 
 class AbstractLink(ABC):
-    """The worker's side of a placement. It is pickled with the model."""
+    """The worker's side of a placement. It is pickled with the model. The chief submits its own batches through one."""
+
+    def reduce(self, thing: object) -> object:
+        """Like `AbstractPlacement.reduce`, but in a worker, and only to compare values that hold shared memory."""
+        return NotImplemented
 
     def receive(self, key: Any, content: bytes) -> None:
         """Load one of the placement's parcels."""
@@ -28,10 +31,10 @@ class AbstractLink(ABC):
 
     @abstractmethod
     def computing(self, parameters: Mapping[str, Any], trace_writes: bool) -> contextlib.AbstractContextManager[None]:
-        """Return a context manager around one batch. It raises an error if it detects a write to a parameter.
+        """Return a context manager around one batch. It raises `WriteError` if it detects a write to a parameter.
 
-        `trace_writes` enables a slower check for writes to parameters. It is set for a worker's first batch, for the
-        retry of a batch whose worker died, and whenever the worker runs in the chief's own process.
+        `trace_writes` enables a slower check for writes to parameters. It is set for a worker's first batch, and for
+        the retry of a batch whose worker died.
         """
 
     @abstractmethod
@@ -100,11 +103,3 @@ class AbstractPlacement(ABC):
     @abstractmethod
     def close(self) -> None:
         """Restore the model to an ordinary PyTorch model."""
-
-
-def write_error(name: str) -> InvalidArgumentError:
-    """Return the error for a write to a parameter by `loss_of`."""
-    return InvalidArgumentError(
-        f"{name}: loss_of must only read the parameters, but it modifies or replaces this one (an embedding with "
-        "max_norm does that); move that write into the loop's body, for example after optimizer.step()"
-    )

@@ -19,7 +19,7 @@ _MAX_GAPS_AT_END = 2
 
 
 class SkippedSteps:
-    """Watches a pool until an update follows no unused gradients. Such a loop skips steps only on purpose.
+    """Watches each loop until an update follows no unused gradients. Such a loop skips steps only on purpose.
 
     Gradients are unused if they are finite, and the loop's body has neither applied nor cleared them.
     """
@@ -32,6 +32,12 @@ class SkippedSteps:
         self._has_unused = False
         """Whether a step since the last update has left its gradients unused."""
         self._num_gaps = 0
+
+    def begin_loop(self) -> None:
+        """Watch again, because each loop may have another body. The counts carry over, so that short loops add up."""
+        if not self._is_watching:
+            self._is_watching = True
+            self._num_steps = 0
 
     def after_backward(self, parameters: Iterable[Tensor]) -> None:
         """Record the gradients that the pool has just assigned."""

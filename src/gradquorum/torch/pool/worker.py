@@ -3,40 +3,32 @@
 from __future__ import annotations
 
 import contextlib
-import functools
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple, cast
 
 import torch
 
-from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.pool.fallback import WriteError
 from gradquorum.pool.mirror.graph import ObjectGraph
-from gradquorum.pool.mirror.guards import Guard
 from gradquorum.pool.mirror.worker import Layout, Place, WorkerMirror
+from gradquorum.pool.mirror.writes import WriteWatch
 from gradquorum.pool.pickling import Known, Packer, PicklingRules, unpack
 from gradquorum.pool.worker import AbstractJob, Answer, Task, seeded
 from gradquorum.torch import _compat
 from gradquorum.torch.nn.fuse import fuse_bag
-from gradquorum.torch.pool.anatomy import GuardedAnatomy, PlainAnatomy, TorchAnatomy
-from gradquorum.torch.pool.captures import foreign_tensor, name_in
-from gradquorum.torch.pool.pickling import as_state, as_variable, by_value, has_graph
-from gradquorum.torch.pool.placement import AbstractLink, write_error
-from gradquorum.torch.pool.state import Change, Key, WorkerState
-from gradquorum.torch.pool.totals import CURE
+from gradquorum.torch.pool.anatomy import SharingAnatomy, TorchAnatomy
+from gradquorum.torch.pool.loss import Loss
+from gradquorum.torch.pool.pickling import as_variable, by_value
+from gradquorum.torch.pool.placement import AbstractLink
+from gradquorum.torch.pool.state import Change, Key, ModelState, StateWatch
 
 SETTINGS = 0
 """The key of the `Settings` parcel. A buffer or attribute has a tuple key, and the link's parcels have string keys."""
-LAST_STEP = 1
-"""The key of an empty parcel that announces the loop's last step.
 
-In that step, the worker checks the model's buffers and attributes for changes more thoroughly than usual.
-"""
-_LOST_WRITE = (
-    f"loss_of updates {{name}}, but each worker has its own copy, so your process would miss the updates. {CURE}. "
-    "If the loss needs this state, as with a moving average or a memory bank, keep the value itself in a buffer or "
-    "attribute of the model, not in a helper object. Create random generators before the loop, and keep timers in "
-    "local variables"
-)
+
+def autocast_dtype() -> torch.dtype | None:
+    """Return the dtype of the calling thread's autocast on the CPU, or None if that is off."""
+    return torch.get_autocast_dtype("cpu") if torch.is_autocast_enabled("cpu") else None
 
 
 class Settings(NamedTuple):
@@ -56,7 +48,7 @@ class Settings(NamedTuple):
         return cls(
             tuple([parameter.requires_grad for parameter in parameters]),
             torch.get_default_dtype(),
-            torch.get_autocast_dtype("cpu") if torch.is_autocast_enabled("cpu") else None,
+            autocast_dtype(),
             torch.get_deterministic_debug_mode(),
             torch.is_anomaly_enabled(),
             bool(torch.backends.mkldnn.enabled),
@@ -90,45 +82,88 @@ class Model(NamedTuple):
         return Known([*self.modules.values(), *self.parameters.values()])
 
 
-class Job(AbstractJob):
-    """Runs `loss_of` and the backward pass.
+class BatchResult(NamedTuple):
+    """What the chief gets for one batch."""
 
-    A task's result holds the changed buffers and attributes, the loss, and the gradients that the link has not
-    submitted. If `loss_of` returns ``(loss, output)``, the result also holds `output`.
-    """
+    statistics: dict[Key, Change]
+    """The new running statistics, if a worker has computed the step's first batch."""
+    loss: float
+    output: object
+    gradients: dict[str, torch.Tensor]
+    """The gradients that the link has not submitted."""
+    report: object
+    """The result of `AbstractLink.submit`."""
+
+
+class _Watch:
+    """Finds what a batch has written to a worker's model, or to anything else that `loss_of` reaches."""
+
+    def __init__(self, state: ModelState, anatomy: TorchAnatomy, mirror: WorkerMirror, scratch_writes: bool) -> None:
+        self._state = state
+        self._scratch_writes = scratch_writes
+        graph = ObjectGraph(mirror.function, "loss_of", anatomy, state.modules)
+        self.reached = graph.reach.leaves
+        self._entries = StateWatch(state, anatomy, graph)
+        self._objects = WriteWatch(graph, mirror.layout)
+        self._structure = state.structure()
+
+    def accept(self, keys: set[Key], ids: set[int]) -> None:
+        """Record that the chief has sent the entries `keys`, and has changed the objects with these `ids` in place."""
+        for key in keys:
+            self._entries.accept(key)
+        if ids:
+            for key in self._entries.changes(lambda snapshot, _: snapshot.holds_any(ids)):
+                self._entries.accept(key)
+            if not self._scratch_writes:
+                self._objects.accept(ids)
+
+    def check(self) -> dict[Key, Change]:
+        """Return the entries that have changed. Raise `WriteError` for any write that the chief would miss."""
+        changes = self._entries.changes(lambda snapshot, _: snapshot.has_changed())
+        if not self._scratch_writes:
+            for key in changes:
+                if not self._state.is_statistic(key):
+                    raise WriteError(self._state.name_of(key))
+            if self._structure.have_changed():
+                raise WriteError("the model's layers or hooks")
+            self._objects.check()
+        return changes
+
+
+class Job(AbstractJob):
+    """Runs `loss_of` and the backward pass. A task's result is a `BatchResult`."""
 
     def __init__(
-        self, model: Model, layout: Layout, others: list[torch.Tensor], link: AbstractLink, num_threads: int | None
+        self, model: Model, layout: Layout, link: AbstractLink, num_threads: int, scratch_writes: bool
     ) -> None:
-        """Set up the worker's model.
-
-        `others` are the job's parameters outside the model. `num_threads` is None if the job runs in the chief.
-        """
-        self._others = others
-        self._model, self._link, self._is_inline = model, link, num_threads is None
+        self._model = model
+        self._link = link
+        self._scratch_writes = scratch_writes
         for module in model.modules.values():
             # Make each sparse `EmbeddingBag` produce coalesced gradients. The pool would have to coalesce them anyway.
             fuse_bag(module)
         self._known = model.known()
         self._mirror = WorkerMirror(layout, TorchAnatomy(self.rules()))
-        self._state = WorkerState(model.modules, PlainAnatomy(self.rules()))
-        self._autocast_dtype, self._is_first = None, True
+        self._state = ModelState(model.modules)
+        self._watch: _Watch | None = None
+        """It is created just before the first batch, when the modules' variables are set."""
+        self._received_keys: set[Key] = set()
+        self._received_ids: set[int] = set()
+        """The arguments of the next `_Watch.accept`."""
+        self._autocast_dtype = None
         self._batches: dict[int, object] = {}
         """The unpickled batches that have not run yet. The key is `Task.slot`."""
-        if num_threads is not None:
-            torch.set_num_threads(num_threads)
+        torch.set_num_threads(num_threads)
 
     def receive(self, key: Any, content: bytes) -> None:
         if isinstance(key, str):
             self._link.receive(key, content)
-        elif key == LAST_STEP:
-            self._state.verifies_all = True
         elif key == SETTINGS:
             [settings] = unpack(content)
             settings.adopt(self._model.parameters.values())
             self._autocast_dtype = settings.autocast_dtype
         elif isinstance(key, Place):
-            self._state.accept_holders(self._mirror.receive(key, content))
+            self._received_ids.update(self._mirror.receive(key, content))
         else:
             value = cast(Change, self._mirror.unpack(key, content))
             # If the chief modified a buffer or attribute in place, do the same here, because `loss_of` may hold its own
@@ -140,7 +175,9 @@ class Job(AbstractJob):
                 self._state.set(key, first)
             else:
                 self._state.set(key, value.value, first)
-            self._state.accept(key)
+            self._received_keys.add(key)
+            if first is not None and not self._state.is_statistic(key):
+                self._received_ids.add(id(first))
 
     @contextlib.contextmanager
     def together(self, tasks: Sequence[Task]) -> Iterator[int]:
@@ -154,61 +191,37 @@ class Job(AbstractJob):
         with self._link.together(list(self._batches.values())):
             yield len(self._batches)
 
-    @functools.cached_property
-    def _guard(self) -> Guard:
-        """It is created on first use, when the modules' variables are set."""
-        anatomy = GuardedAnatomy(self.rules())
-        graph = ObjectGraph(self._mirror.function, "loss_of", anatomy, self._model.modules.values())
-        self._state.attach_objects(graph)
-        return Guard(graph, self._mirror.layout, _LOST_WRITE, self._state.holds)
-
     def run(self, task: Task) -> Answer:
+        parameters = self._model.parameters
+        # A write to a parameter can crash a worker, and `is_suspect` means that a worker has already died on this task.
+        trace_writes = self._watch is None or task.is_suspect
+        watch = self._updated_watch()
         before = self._identities()
-        self._guard.before_batch(task)
-        loss, output, gradients = self._compute(self._batches.pop(task.slot), task)
+        with self._link.computing(parameters, trace_writes), seeded(task, self._mirror.generators()):
+            loss, output = self._loss.forward(self._batches.pop(task.slot), task.weight, self._autocast_dtype)
+            gradients = self._loss.backward(loss, task.weight)
         after = self._identities()
         if after != before:
-            raise write_error(next(name for name in (*before, *after) if before.get(name) != after.get(name)))
-        if self._is_first or any(one.grad is not None for one in self._others):
-            self._check_leaves(loss)
-            self._is_first = False
-        changes = self._state.changes()
-        self._state.verifies_all = False
-        # The chief keeps only the changes that the step's first batch made to buffers and attributes.
-        packer = self._pack_state(changes if task.slot == 0 else {})
-        packer.add((loss.item(), output), "the output of loss_of", by_value)
-        if suspects := self._guard.after_batch():
-            self._guard.check(suspects, functools.partial(self._repeat, task, self._pack_state(changes).finish()))
-            changes |= self._state.changes()
+            raise WriteError(next(name for name in (*before, *after) if before.get(name) != after.get(name)))
+        changes = watch.check()
+        statistics = {key: one for key, one in changes.items() if task.slot == 0 and self._state.is_statistic(key)}
+        # Pickle the output first. If that fails, no gradient must have been submitted.
+        packer = Packer().add((statistics, loss.item(), output), "the output of loss_of", by_value)
         report = self._link.submit(gradients, task)
         gradients = {name: one.coalesce() if one.is_sparse else one for name, one in gradients.items()}
         return Answer(packer.add((gradients, report), "the gradients", by_value).finish(), list(changes))
 
-    def _compute(self, batch: object, task: Task) -> tuple[torch.Tensor, object, dict[str, torch.Tensor]]:
-        """Return a batch's loss, its output and its gradients. The parameters are left without gradients."""
-        parameters = self._model.parameters
-        # `loss_of` must not write to parameters. `trace_writes` enables an extra, slow check for such writes.
-        # Such a write can crash a worker, and `is_suspect` means that a worker has already died on this task.
-        trace_writes = self._is_first or task.is_suspect or self._is_inline
-        seeding = seeded(task, self._mirror.generators(), is_inline=self._is_inline)
-        try:
-            with self._link.computing(parameters, trace_writes), seeding:
-                loss, output = self._backward(batch, task.weight)
-        finally:
-            gradients = {name: one.grad for name, one in parameters.items() if one.grad is not None}
-            for name in gradients:
-                parameters[name].grad = None
-        return loss, output, gradients
-
-    def _pack_state(self, changes: Mapping[Key, Change]) -> Packer:
-        detached = {key: _without_graph(change) for key, change in changes.items()}
-        packer = Packer(self._known, stays_here=self._is_inline)
-        return packer.add(detached, "the state that loss_of has left on the model", as_state)
-
-    def _repeat(self, task: Task, state: bytes) -> None:
-        """Compute a batch again, after restoring the buffers and attributes that `_pack_state` has saved."""
-        self._state.apply(unpack(state, self._known)[0])
-        self._compute(unpack(task.batch)[0], task)
+    def _updated_watch(self) -> _Watch:
+        """Return the watch, after it has recorded all that the chief has sent."""
+        if self._watch is None:
+            anatomy = SharingAnatomy(TorchAnatomy(self.rules()), self._link.reduce)
+            self._watch = _Watch(self._state, anatomy, self._mirror, self._scratch_writes)
+            self._loss = Loss(self._mirror.function, self._model.root, self._model.parameters, self._watch.reached)
+        else:
+            self._watch.accept(self._received_keys, self._received_ids)
+        self._received_keys.clear()
+        self._received_ids.clear()
+        return self._watch
 
     def rules(self) -> PicklingRules:
         return PicklingRules(self._known, as_variable)
@@ -218,66 +231,16 @@ class Job(AbstractJob):
         return [one.detach() for one in self._model.parameters.values() if type(one) is torch.nn.Parameter]
 
     def _identities(self) -> dict[str, tuple[Any, ...]]:
-        """Return each parameter's id, version counter and data pointer. Comparing them detects a write."""
+        """Return each parameter's id, version counter, data pointer and flag. Comparing them detects a write."""
         return {
-            f"{path}.{name}".lstrip("."): (id(one), _compat.version_of(one), _address(one))
+            f"{path}.{name}".lstrip("."): (id(one), _compat.version_of(one), _address(one), one.requires_grad)
             for path, module in self._model.modules.items()
             for name, one in _compat.own_parameters(module).items()
             if one is not None
         }
-
-    def _backward(self, batch: Any, share: float) -> tuple[Any, Any]:
-        dtype = self._autocast_dtype
-        with torch.enable_grad():
-            # Disable autocast's weight cache. A job in the chief's process may run inside the user's autocast context,
-            # where the cache would keep outdated parameter values.
-            with torch.autocast("cpu", dtype, enabled=dtype is not None, cache_enabled=False):
-                returned: Any = self._mirror.function(self._model.root, batch)
-            loss, output = returned if isinstance(returned, tuple | list) and len(returned) == 2 else (returned, None)
-            _check_loss(loss, needs_gradient=share > 0)
-            if any(parameter.grad is not None for parameter in self._model.parameters.values()):
-                raise InvalidArgumentError(
-                    "loss_of computed gradients, but must only return the loss; remove its backward() call, "
-                    "because the pool runs the backward pass"
-                )
-            # `share` is the batch's weight in the step's mean. A batch with weight 0 may be empty and have a NaN loss.
-            if share > 0:
-                (loss * share).backward()
-        return loss, output
-
-    def _check_leaves(self, loss: Any) -> None:
-        """Reject a loss that trains parameters outside the model, such as those of a model in a global variable."""
-        nodes, seen = [loss.grad_fn], set()
-        while nodes:
-            node = nodes.pop()
-            if node is not None and node not in seen:
-                seen.add(node)
-                leaf = getattr(node, "variable", None)
-                if isinstance(leaf, torch.nn.Parameter) and id(leaf) not in self._known.places:
-                    raise foreign_tensor(f"loss_of: {name_in(self._mirror.function, leaf)}", leaf)
-                nodes += [following for following, _ in node.next_functions]
 
 
 def _address(parameter: torch.Tensor) -> int:
     # Bypass `__torch_function__`, or `data_ptr` would make a table apply the deferred updates of all its rows.
     with _compat.unguarded():
         return torch.Tensor.data_ptr(parameter) if parameter.layout is torch.strided and parameter.numel() else 0
-
-
-def _without_graph(change: Change) -> Change:
-    """Detach a tensor that was modified in place, such as a queue of activations, so that its values can be sent."""
-    return change._replace(value=change.value.detach()) if change.is_in_place and has_graph(change.value) else change
-
-
-def _check_loss(loss: Any, needs_gradient: bool) -> None:
-    if not isinstance(loss, torch.Tensor) or loss.numel() != 1 or not loss.is_floating_point():
-        got = f"a {loss.dtype} tensor {list(loss.shape)}" if isinstance(loss, torch.Tensor) else type(loss).__name__
-        raise InvalidArgumentError(
-            f"loss_of: expected it to return a tensor with one element, or (loss, anything); got {got}. For the losses "
-            "of several examples, return their mean()"
-        )
-    if needs_gradient and not loss.requires_grad:
-        raise InvalidArgumentError(
-            "loss_of: expected a loss that depends on the model's parameters, got one that does not require grad; "
-            "do not detach it, and leave backward() to the pool. Use weight 0 for a batch without examples"
-        )

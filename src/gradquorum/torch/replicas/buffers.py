@@ -24,6 +24,7 @@ from gradquorum.core.inputs.names import renamed
 from gradquorum.core.inputs.specs import LAST, DenseSpec
 from gradquorum.tables.trees import bytes_of, has_plain_values
 from gradquorum.torch import _compat
+from gradquorum.torch.modules import is_running_statistic
 from gradquorum.torch.weights.dense import DenseLayers
 from gradquorum.torch.weights.table import check_params
 
@@ -31,8 +32,6 @@ Values = NDArray[np.float64]
 
 MAX_ELEMENTS = 1 << 16
 """A larger buffer is taken for constant data, unless its module has a `momentum`. Each step would have to fetch it."""
-_STATISTICS = "running_", "num_batches_tracked"
-"""How the names of running statistics begin."""
 _LARGE_INTEGERS = "float64 would round its integers; keep them below 2**53"
 
 
@@ -163,7 +162,7 @@ def buffer_specs(model: nn.Module, buffers: Mapping[str, Values]) -> dict[str, D
     specs = {}
     for name, place in _places_in(model).items():
         if name in buffers:
-            is_statistic = place.has_momentum and place.owners[0][1].startswith(_STATISTICS)
+            is_statistic = is_running_statistic(*place.owners[0])
             specs[name] = DenseSpec(np.float64, buffers[name].shape, "MEAN" if is_statistic else LAST)
     return specs
 

@@ -85,7 +85,7 @@ def test_result_matches_pytorch_and_is_bitwise_identical_across_workers_and_resu
     torch.testing.assert_close(resumed[0].state_dict(), model.state_dict(), rtol=0, atol=0)
 
 
-def test_updates_stay_deferred_around_a_pool_and_writes_by_workers_are_rejected():
+def test_updates_stay_deferred_around_a_pool_and_writes_reach_the_table():
     def alone(model, optimizer):
         for batch in BATCHES[:3]:
             optimizer.zero_grad()
@@ -93,13 +93,15 @@ def test_updates_stay_deferred_around_a_pool_and_writes_by_workers_are_rejected(
             optimizer.step()
 
     (model, optimizer), plain = make(), make(False)
-    alone(*plain), train(PlainLoop(plain[0], 2), *plain), alone(*plain)
+    writes = [(torch.arange(6), use) for use in ("write", "write rows", "max_norm")]
+    alone(*plain), train(PlainLoop(plain[0], 2), *plain)
+    list(PlainLoop(plain[0], 1).backward(loss_of, writes)), alone(*plain)
     alone(model, optimizer)
-    with gqt.WorkerPool(model, 0, batches_per_step=2) as pool:
+    with gqt.WorkerPool(model, 1, batches_per_step=2) as pool:
         assert train(pool, model, optimizer) == WAITS
-        for use in "write", "write rows", "max_norm":
-            with pytest.raises(gq.InvalidArgumentError, match=r"0\.weight.*must only read"):
-                list(pool.backward(loss_of, [(torch.arange(6), use)]))
+        for batch in writes:
+            list(pool.backward(loss_of, [batch]))
+        assert (pool.stats().num_steps_in_chief, pool.stats().reason) == (3, "loss_of writes to 0.weight")
     alone(model, optimizer)
     assert is_deferring(model[0].weight)
     torch.testing.assert_close(model.state_dict(), plain[0].state_dict())

@@ -11,7 +11,9 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.pool import schedule
-from gradquorum.pool.backend import InlineBackend
+from gradquorum.pool.backend import AbstractBackend
+from gradquorum.pool.pickling import unpack
+from gradquorum.pool.worker import Worker
 from gradquorum.ray import Target
 from gradquorum.targets.ray.client.apply import Sender
 from gradquorum.targets.ray.client.calls import Caller
@@ -25,9 +27,33 @@ pytestmark = [pytest.mark.ray, pytest.mark.filterwarnings("ignore:Sparse invaria
 BATCHES = list(torch.randint(500, (12, 32, 8), generator=torch.Generator().manual_seed(0)))
 
 
+class InlineBackend(AbstractBackend):
+    """Stands in for the actors with one worker in this process, which has the chief's modules already."""
+
+    max_tasks = 8
+
+    def start(self, worker):
+        self._worker, self._requests = Worker(), []
+
+    def stop(self, worker):
+        return "stopped"
+
+    def send(self, worker, request):
+        if request.job is not None:
+            self._worker._job = unpack(request.job.content)[-1]
+        self._requests.append(request._replace(job=None, program=None))
+
+    def receive(self, timeout):
+        return [(0, self._worker._answer(self._requests.pop()))] if self._requests else []
+
+    def close(self):
+        self.start(0)
+
+
 @pytest.fixture(autouse=True)
 def like_an_actor(ray_pool, monkeypatch):
-    monkeypatch.setattr(InlineBackend, "max_tasks", 8)
+    monkeypatch.setattr("gradquorum.pool.loop.ActorBackend", lambda *options: InlineBackend())
+    monkeypatch.setattr(torch, "set_num_threads", lambda count: None)
     monkeypatch.setattr(schedule, "_MAX_REQUEST_SECONDS", 1e6)
     with ray_pool.used():
         yield
@@ -50,7 +76,7 @@ class Model(nn.Module):
 def train(loss_of, batches, batches_per_step=4, **options):
     model = Model()
     optimizer = gqt.optim.Adagrad(model.parameters(), 0.1)
-    with gqt.WorkerPool(model, 0, batches_per_step=batches_per_step, target=Target(2), optimizer=optimizer) as pool:
+    with gqt.WorkerPool(model, 1, batches_per_step=batches_per_step, target=Target(2), optimizer=optimizer) as pool:
         for step in pool.backward(loss_of, batches, **options):
             optimizer.step()
             yield step
@@ -102,13 +128,13 @@ class Unreadable:
 
 @pytest.mark.parametrize(("bad", "error"), [(BATCHES[0] + 500, gq.InvalidArgumentError), (Unreadable(), ValueError)])
 def test_error_names_the_failing_batch_of_a_request(bad, error, monkeypatch):
-    monkeypatch.setattr("gradquorum.torch.pool.chief.Backward.unpack", lambda work, batch: None)
+    monkeypatch.setattr("gradquorum.pool.loop.unpack_own", lambda batch: None)
     with pytest.raises(error, match=r"for batch 6 \(step 1, slot 2\)"):
         list(train(Model.forward, [*BATCHES[:6], bad, BATCHES[7]]))
 
 
 def test_timeout_names_all_batches_of_the_late_request(monkeypatch):
-    monkeypatch.setattr("gradquorum.pool.dispatcher.monotonic", itertools.count().__next__)
+    monkeypatch.setattr("gradquorum.pool.dispatcher.RunningClock", lambda pause: itertools.count().__next__)
     steps = train(Model.forward, BATCHES, timeout=1000)
     next(steps)
     monkeypatch.setattr(InlineBackend, "receive", lambda backend, timeout: [])

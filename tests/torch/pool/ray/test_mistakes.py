@@ -1,4 +1,4 @@
-"""The checks for a leftover `zero_grad()` and for running totals also work with tables on the shards."""
+"""The check for a leftover `zero_grad()`, and steps in the chief, also work with tables on the shards."""
 
 import copy
 
@@ -8,6 +8,7 @@ import gradquorum as gq
 
 torch = pytest.importorskip("torch")
 nn = torch.nn
+from tests.torch.pool.plain_loop import PlainLoop  # noqa: E402
 
 pytestmark = [
     pytest.mark.ray,
@@ -43,20 +44,21 @@ def test_table_gradient_of_the_wrong_shape_raises_before_it_is_sent(monkeypatch)
         assert str(caught.value) == str(expected.value)
 
 
-def test_rehearsal_of_a_growing_value_leaves_no_trace_on_the_shards():
+def test_function_that_starts_to_write_trains_the_shards_as_one_process_would():
     def loss_of(model, ids):
-        if model.keeps_largest:
-            model.largest = max(model.largest, int(ids.max()))
-        return model(ids % 5).square().sum()
+        if ids[0] > 6:
+            model.seen.append(int(ids[0]))
+        return model(ids % 5).square().sum() * (1 + len(model.seen))
 
-    def train(model, keeps_largest):
-        model.largest, model.keeps_largest = 0, keeps_largest
-        optimizer = gq.torch.optim.SparseAdam(model.parameters(), 0.1)
-        with gq.torch.WorkerPool(model, 0, batches_per_step=2, target="ray", optimizer=optimizer) as pool:
-            for _ in pool.backward(loss_of, BATCHES):
-                optimizer.step()
-        return model.state_dict(), pool.stats()[0].batches
+    def train(loop, model, optimizer):
+        model.seen = []
+        for _ in loop.backward(loss_of, BATCHES):
+            optimizer.step()
 
-    model = nn.Embedding(5, 2, sparse=True)
-    expected, num_batches = train(copy.deepcopy(model), False)
-    torch.testing.assert_close(train(model, True), (expected, num_batches + 2), rtol=0, atol=0)
+    plain = copy.deepcopy(model := nn.Embedding(5, 2, sparse=True))
+    train(PlainLoop(plain, 2), plain, gq.torch.optim.SparseAdam(plain.parameters(), 0.1))
+    optimizer = gq.torch.optim.SparseAdam(model.parameters(), 0.1)
+    with gq.torch.WorkerPool(model, 1, batches_per_step=2, target="ray", optimizer=optimizer) as pool:
+        train(pool, model, optimizer)
+    assert pool.stats().num_steps_in_chief == 5
+    torch.testing.assert_close((model.state_dict(), model.seen), (plain.state_dict(), plain.seen))

@@ -252,7 +252,7 @@ def test_lost_table_cannot_be_saved_until_it_is_loaded(monkeypatch, is_keyed):
 @pytest.mark.parametrize(
     "place",
     [
-        "pool.backend.InlineBackend.close",
+        "torch.pool.ray.placement.RayPlacement.close",
         "torch.pool.ray.round.take_grad",
         "targets.ray.client.store._ShardCalls.ask_some",
         "torch._compat.swap_contents",

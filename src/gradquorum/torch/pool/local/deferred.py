@@ -17,6 +17,7 @@ from torch import Tensor
 
 from gradquorum.core.engine.dense_adam import AdamTable, Backlog
 from gradquorum.core.system.forks import at_fork
+from gradquorum.pool.fallback import WriteError
 from gradquorum.pool.pickling import encode
 from gradquorum.pool.worker import Parcel
 from gradquorum.torch import _compat
@@ -31,7 +32,6 @@ from gradquorum.torch.pool.local.following import (
 )
 from gradquorum.torch.pool.local.memory import geometry_of, shared_tensor
 from gradquorum.torch.pool.local.storages import SharedStorages
-from gradquorum.torch.pool.placement import write_error
 from gradquorum.torch.tensors import as_array
 from gradquorum.torch.weights.base import memory_of
 from gradquorum.torch.weights.deferred import DeferredUpdates
@@ -199,7 +199,7 @@ class WorkerDeferredUpdates(DeferredUpdates):
             if self._copy is not None and not np.array_equal(
                 self._copy.numpy(), self._read_all().numpy(), equal_nan=True
             ):
-                raise write_error(name)
+                raise WriteError(name)
         finally:
             self._drop_copy()
 

@@ -65,13 +65,19 @@ def shared_tensor(address: Address, *geometry: Any) -> torch.Tensor:
     return view_of(torch.from_numpy(memory).untyped_storage(), *geometry)
 
 
+def is_mapped(tensor: torch.Tensor) -> bool:
+    """Return whether a worker's tensor views the chief's memory, so that it changes when the chief trains."""
+    address = tensor.untyped_storage().data_ptr()
+    return any(0 <= address - one.memory.ctypes.data < one.memory.nbytes for one in _mappings.values())
+
+
 @contextlib.contextmanager
 def tracing_writes(addresses: Iterable[Address]) -> Iterator[list[Address]]:
     """Allow writes inside the context. On exit, undo them, and add the written storages to the yielded list.
 
     Linux makes a private copy of each written page, and the copies show up in /proc/self/pagemap. If a batch has killed
     a worker, another worker repeats it in this context, to find out which parameter was written. Each worker's first
-    batch also runs in this context, so a write in that batch is reported as an error.
+    batch also runs in this context, so a write in that batch kills no worker.
     """
     written: list[Address] = []
     found = [(address, _mappings[address.file.name]) for address in addresses]

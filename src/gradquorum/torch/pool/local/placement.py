@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, cast
 
 import torch
 
@@ -13,16 +13,17 @@ from gradquorum.core.errors import InvalidArgumentError, no_memory
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.system.cores import num_cores
 from gradquorum.core.system.pages import Bytes
+from gradquorum.pool.fallback import WriteError
 from gradquorum.pool.pickling import decode, set_attributes
 from gradquorum.pool.worker import Parcel, Task
 from gradquorum.torch.modules import sparse_spec, sparse_tables
 from gradquorum.torch.pool.local.deferred import SharedDeferredUpdates, WorkerDeferredUpdates, workers_weight
 from gradquorum.torch.pool.local.following import Places
-from gradquorum.torch.pool.local.memory import Address, geometry_of, shared_tensor, tracing_writes
+from gradquorum.torch.pool.local.memory import Address, geometry_of, is_mapped, shared_tensor, tracing_writes
 from gradquorum.torch.pool.local.slots import Slots
 from gradquorum.torch.pool.local.storages import SharedStorages
 from gradquorum.torch.pool.local.sums import SharedSums
-from gradquorum.torch.pool.placement import AbstractLink, AbstractPlacement, write_error
+from gradquorum.torch.pool.placement import AbstractLink, AbstractPlacement
 from gradquorum.torch.weights.gradients import TableGradient, has_rows
 from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
@@ -171,6 +172,11 @@ class _Link(AbstractLink):
     def receive(self, key: str, content: bytes) -> None:
         self._places = decode(content)
 
+    def reduce(self, thing: object) -> object:
+        if _is_view(thing) and is_mapped(cast(torch.Tensor, thing)):
+            return tuple, ()
+        return NotImplemented
+
     @contextlib.contextmanager
     def computing(self, parameters: Mapping[str, torch.Tensor], trace_writes: bool) -> Iterator[None]:
         written, tables = [], {}
@@ -183,7 +189,7 @@ class _Link(AbstractLink):
                     tables[name] = one.deferred
             yield
         if written:
-            raise write_error(self._names[written[0]])
+            raise WriteError(self._names[written[0]])
         self._full_accesses = {name: one.full_access for name, one in tables.items() if one.full_access}
 
     def submit(self, gradients: dict[str, Any], task: Task) -> _Report:

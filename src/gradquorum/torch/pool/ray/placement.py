@@ -15,13 +15,14 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.slices import check_group
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.records import ApplyOptions
+from gradquorum.pool.fallback import WriteError
 from gradquorum.pool.pickling import decode, encode
 from gradquorum.pool.worker import Parcel, Task
 from gradquorum.targets.ray.client.client import ActorClient
 from gradquorum.targets.ray.client.session import see_stamp
 from gradquorum.targets.ray.options import Target
 from gradquorum.torch.pool.pickling import bytes_of
-from gradquorum.torch.pool.placement import AbstractLink, AbstractPlacement, write_error
+from gradquorum.torch.pool.placement import AbstractLink, AbstractPlacement
 from gradquorum.torch.pool.ray.lookahead import Lookahead
 from gradquorum.torch.pool.ray.tables import RayTables, choose_tables
 from gradquorum.torch.tensors import check_optimizers
@@ -202,7 +203,7 @@ class _Link(AbstractLink):
             yield
         for bundle in self._bundles.values():
             if (name := bundle.find_change()) is not None:
-                raise write_error(name)
+                raise WriteError(name)
 
     def submit(self, gradients: dict[str, Any], task: Task) -> list[str]:
         """Queue the tables' gradients for submission, and return the names of the tables that have a gradient."""
