@@ -236,7 +236,8 @@ class ClusterRound:
     def abort(self) -> tf.Operation:
         """Build an operation that makes all waiting steps raise the failure that `fail` has recorded."""
         with on_device(self._server):
-            return self._enqueue_in_pair(*self._read(_Field.CURRENT_PAIR), _end_token(), 1)
+            (current,) = self._read(_Field.CURRENT_PAIR)
+            return self._enqueue_in_pair(current, _end_token(), 1)
 
     def add_tokens(self, number: tf.Tensor | int) -> tf.Operation:
         """Build an operation that enqueues `number` spare tokens for the current round."""
@@ -321,7 +322,8 @@ class ClusterRound:
         with on_device(self._server):
             recorded = self._write({_Field.HAS_ENDED: 1, _Field.ENDED_BY: _process_key()})
             with tf.control_dependencies([self._end.close(cancel_pending_enqueues=True), recorded]):
-                return self._enqueue_in_pair(*self._read(_Field.CURRENT_PAIR), _end_token(), self.num_tokens)
+                (current,) = self._read(_Field.CURRENT_PAIR)
+                return self._enqueue_in_pair(current, _end_token(), self.num_tokens)
 
     # Helpers, whose operations are placed on the caller's device
 
