@@ -28,9 +28,11 @@ from gradquorum.pool.mirror.graph import ObjectGraph
 from gradquorum.pool.mirror.reach import Reach
 from gradquorum.pool.mirror.worker import Layout, Place, WorkerMirror
 from gradquorum.pool.mirror.writes import WriteWatch
-from gradquorum.pool.pickling import PLAIN, Call, Packer, reduce_global_generator, unpack, unpack_own
+from gradquorum.pool.pickling import PLAIN, Call, Packer, copy_by_pickle, reduce_global_generator, unpack
 from gradquorum.pool.worker import AbstractJob, Answer, Parcel, Task, seeded
 from gradquorum.targets.server.protocol.keys import known_key, remember_key
+
+_OUTPUT = "the output of gradient_of"
 
 _logger = logging.getLogger("gradquorum")
 
@@ -267,8 +269,8 @@ class _Work(AbstractWork[PoolStep, _Result]):
         self.job = Parcel(packer.add(Call(_Job, (self._round.group, layout, self._scratch_writes)), "group").finish())
         self._reach = None
 
-    def pack(self, batch: Any, what: str, stays_here: bool) -> bytes:
-        return Packer(stays_here=stays_here).add(batch, what).finish()
+    def pack(self, batch: Any, what: str) -> bytes:
+        return Packer().add(batch, what).finish()
 
     def unpack(self, result: bytes) -> _Result:
         return _Result(*unpack(result)[0])
@@ -282,13 +284,13 @@ class _Work(AbstractWork[PoolStep, _Result]):
                     self._pack_job(self._mirror.late_code)
         return self._round.begin()
 
-    def run_here(self, tasks: Sequence[Task]) -> Generator[_Result]:
+    def run_here(self, tasks: Sequence[Task], batches: Sequence[object]) -> Generator[_Result]:
         self._reach = self._reach or Reach(self._anatomy, [self._gradient_of])
         generators = self._reach.generators()
-        for task in tasks:
+        for task, batch in zip(tasks, batches, strict=True):
             with seeding(task.seed, generators):
-                returned = self._gradient_of(unpack_own(task.batch))
-            yield _Result(*unpack_own(_submit(self._round.group, returned, task, stays_here=True)))
+                returned = self._gradient_of(batch)
+            yield copy_by_pickle(_submit(self._round.group, returned, task), _OUTPUT)
 
     def parcels(self, wanted: set[Hashable]) -> Mapping[Hashable, Parcel]:
         return self._mirror.parcels
@@ -333,11 +335,11 @@ class _Job(AbstractJob):
             returned = function(batch)
         if not self._scratch_writes:
             self._watch.check()
-        return Answer(_submit(self._group, returned, task, stays_here=False))
+        return Answer(Packer().add(_submit(self._group, returned, task), _OUTPUT).finish())
 
 
-def _submit(group: AccumulatorGroup, returned: object, task: Task, *, stays_here: bool) -> bytes:
-    """Submit the gradient that `gradient_of` has returned, and return the pickled fields of a `_Result`."""
+def _submit(group: AccumulatorGroup, returned: object, task: Task) -> _Result:
+    """Submit the gradient that `gradient_of` has returned."""
     gradient, output = returned if isinstance(returned, tuple) and len(returned) == 2 else (returned, None)
     if not isinstance(gradient, Mapping):
         raise InvalidArgumentError(
@@ -347,5 +349,4 @@ def _submit(group: AccumulatorGroup, returned: object, task: Task, *, stays_here
     # `apply` would warn about a stale gradient for step 0, as if we had forgotten to pass the step.
     checked = check_group(group._spec.members, gradient)
     receipt = group._apply(checked, task.local_step, task.slot, None, task.weight, True, None, is_direct=False)
-    result = receipt.status is not ApplyStatus.SKIPPED, output
-    return Packer(stays_here=stays_here).add(result, "the output of gradient_of").finish()
+    return _Result(receipt.status is not ApplyStatus.SKIPPED, output)

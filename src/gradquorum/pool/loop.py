@@ -26,7 +26,7 @@ from gradquorum.pool.backend import AbstractBackend, worker_environment
 from gradquorum.pool.dispatcher import Dispatcher, Plan
 from gradquorum.pool.fallback import Fallback, WriteError
 from gradquorum.pool.generators import restoring_globals
-from gradquorum.pool.pickling import ChiefOnly, unpack_own
+from gradquorum.pool.pickling import ChiefOnly, copy_by_pickle, unpack_own
 from gradquorum.pool.processes import ProcessBackend
 from gradquorum.pool.stats import PoolStats, StepClock
 from gradquorum.pool.unsent import UnsentError
@@ -45,8 +45,12 @@ class AbstractWork(ABC, Generic[S, R]):
     """The job that the workers need for the current step."""
 
     @abstractmethod
-    def pack(self, batch: Any, what: str, stays_here: bool) -> bytes:
-        """Serialize a batch. `what` names the batch in error messages. See `Packer` for `stays_here`."""
+    def pack(self, batch: Any, what: str) -> bytes:
+        """Serialize a batch. `what` names the batch in error messages."""
+
+    def copy(self, batch: Any, what: str) -> object:
+        """Return a copy of a batch that stays in the chief."""
+        return copy_by_pickle(batch, what)
 
     @abstractmethod
     def unpack(self, result: bytes) -> R:
@@ -65,7 +69,7 @@ class AbstractWork(ABC, Generic[S, R]):
         """
 
     @abstractmethod
-    def run_here(self, tasks: Sequence[Task]) -> Generator[R]:
+    def run_here(self, tasks: Sequence[Task], batches: Sequence[object]) -> Generator[R]:
         """Compute a step's batches in order, on the user's own objects. The workers then need a new job."""
 
     def parcels(self, wanted: set[Hashable]) -> Mapping[Hashable, Parcel]:
@@ -142,17 +146,23 @@ class _SizedSteps(Steps[S]):
 class _Batch(NamedTuple):
     number: int
     content: bytes
+    """The serialized batch, or nothing if the batch stays in the chief."""
+    copy: object
     weight: float
+
+    def value(self) -> object:
+        return unpack_own(self.content) if self.content else self.copy
 
 
 class _BatchReader:
-    """Reads each step's batches, and serializes each batch immediately, because an iterable may reuse its memory."""
+    """Reads each step's batches, and copies each batch immediately, because an iterable may reuse its memory."""
 
     def __init__(
-        self, pack: Callable[[Any, str], bytes], batches: Iterable[Any], size: int, weight: Any, clock: StepClock
+        self, work: AbstractWork[Any, Any], batches: Iterable[Any], size: int, weight: Any, clock: StepClock
     ) -> None:
         self._clock = clock
-        self._serialize, self._size, self._weight = pack, size, weight
+        self._work, self._size, self._weight = work, size, weight
+        self.is_for_workers = True
         self._batches = enumerate(batches)
         self._ahead: list[_Batch] | Exception | None = None
 
@@ -181,9 +191,12 @@ class _BatchReader:
         if not 0 <= weight < math.inf:
             raise InvalidArgumentError(f"weight of batch {number}: expected a finite number of 0 or more, got {weight}")
         self._clock.enter("moving")
-        content = self._serialize(batch, f"batch {number}")
+        if self.is_for_workers:
+            packed = _Batch(number, self._work.pack(batch, f"batch {number}"), None, weight)
+        else:
+            packed = _Batch(number, b"", self._work.copy(batch, f"batch {number}"), weight)
         self._clock.enter("loader")
-        return _Batch(number, content, weight)
+        return packed
 
 
 def _find_stateful(batches: object, depth: int = 4) -> object | None:
@@ -332,16 +345,14 @@ class Chief:
         self, work: AbstractWork[S, R], batches: Any, weight: Any, prefetch: bool, timeout: float | None
     ) -> Generator[S, None, None]:
         """Yield the result of each step. The user's loop body runs at the `yield`."""
-
-        def pack(batch: Any, what: str) -> bytes:
-            return work.pack(batch, what, stays_here=not self._tries_workers)
-
         self.clock.begin()
         self.fallback.begin_loop()
-        reader = _BatchReader(pack, batches, self.batches_per_step, weight, self.clock)
+        reader = _BatchReader(work, batches, self.batches_per_step, weight, self.clock)
+        reader.is_for_workers = self._tries_workers
         while step_batches := reader.read():
             self.check_open()
             record = self._step(work, step_batches, timeout, reader.prefetch if prefetch else None)
+            reader.is_for_workers = self._tries_workers
             self.step += 1
             if record is not None:
                 self.clock.enter("body")
@@ -377,19 +388,18 @@ class Chief:
                 for slot, batch in enumerate(step_batches)
             ]
 
-        describe = functools.partial(self._describe, step_batches)
         tasks = begin(is_here=not self._tries_workers)
         try:
             if not self._tries_workers:
-                results = self._run_here(work, tasks, describe)
+                results = self._run_here(work, tasks, step_batches)
             else:
                 try:
-                    results = self._run_on_workers(work, tasks, describe, timeout, meanwhile)
+                    results = self._run_on_workers(work, tasks, step_batches, timeout, meanwhile)
                 except (WriteError, UnsentError) as error:
                     self.fallback.record_failure(error)
                     results = []
                 # This is outside the `except` block, so that the user's errors do not get ours as their context.
-                results = results or self._run_here(work, begin(is_here=True), describe)
+                results = results or self._run_here(work, begin(is_here=True), step_batches)
             return work.finish(self.step, results, weights)
         except BaseException:
             work.abort()
@@ -399,25 +409,29 @@ class Chief:
         self,
         work: AbstractWork[S, R],
         tasks: list[Task],
-        describe: Callable[[int], str],
+        step_batches: list[_Batch],
         timeout: float | None,
         meanwhile: Callable[[], None] | None,
     ) -> list[R]:
         assert self._dispatcher is not None
+        describe = functools.partial(self._describe, step_batches)
         results = self._dispatcher.run(Plan(work.job, work.parcels, tasks, describe), timeout, meanwhile)
         self.fallback.record_success()
         self.clock.enter("moving")
         return [work.unpack(result) for result in results]
 
-    def _run_here(self, work: AbstractWork[S, R], tasks: list[Task], describe: Callable[[int], str]) -> list[R]:
+    def _run_here(self, work: AbstractWork[S, R], tasks: list[Task], step_batches: list[_Batch]) -> list[R]:
+        batches = [batch.value() for batch in step_batches]
         results: list[R] = []
-        with restoring_globals(), contextlib.closing(work.run_here(tasks)) as computed:
+        with restoring_globals(), contextlib.closing(work.run_here(tasks, batches)) as computed:
             try:
                 for result in computed:
                     results.append(result)
             except Exception as error:
                 if len(results) < len(tasks):
-                    error.add_note(f"raised in the pool's own process, for {describe(len(results))}")
+                    error.add_note(
+                        f"raised in the pool's own process, for {self._describe(step_batches, len(results))}"
+                    )
                 raise
         self.clock.enter("moving")
         if self.has_workers:
@@ -425,7 +439,7 @@ class Chief:
         return results
 
     def _describe(self, step_batches: list[_Batch], slot: int) -> str:
-        shown = " ".join(reprlib.repr(unpack_own(step_batches[slot].content)).split())
+        shown = " ".join(reprlib.repr(step_batches[slot].value()).split())
         return f"batch {step_batches[slot].number} (step {self.step}, slot {slot}): {shown}"
 
     def close(self) -> bool:

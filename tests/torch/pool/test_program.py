@@ -58,8 +58,9 @@ def test_workers_follow_module_level_devices_models_and_schedulers(files, reques
             setup.scheduler.step()
         exec("def validate(model=model): pass", vars(setup))
         list(pool.backward(setup.loss_of, [ids], timeout=TIMEOUT))
-        with pytest.raises(gq.InvalidArgumentError, match=r"setup\.validate: .* refers to the pool's model"):
-            list(pool.backward(lambda model, ids: setup.validate(), [ids], timeout=TIMEOUT))
+        assert pool.stats().reason is None
+        list(pool.backward(lambda model, ids: (model(ids).sum(), setup.validate()), [ids], timeout=TIMEOUT))
+        assert "setup.validate: this function refers to the pool's model" in pool.stats().reason
 
 
 @pytest.mark.long

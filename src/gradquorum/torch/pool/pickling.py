@@ -11,7 +11,8 @@ import torch
 from torch.nn.utils.parametrize import is_parametrized
 
 from gradquorum.core.inputs.frameworks import with_memory
-from gradquorum.pool.pickling import set_attributes
+from gradquorum.pool.mirror.anatomy import SCALARS
+from gradquorum.pool.pickling import Reducer, copy_by_pickle, set_attributes
 from gradquorum.pool.unsent import Unsent
 from gradquorum.torch import _compat
 from gradquorum.torch.pool.captures import ForeignTensorError
@@ -38,6 +39,19 @@ def by_value(thing: Any) -> Any:
         if thing.layout is torch.strided:
             return _dense, (PickleBuffer(bytes_of(thing)), thing.dtype, tuple(thing.shape))
     return thing.detach().__reduce_ex__(5) if thing.requires_grad else reduce_expired(thing)
+
+
+def cloned(thing: object, what: str, reduce: Reducer) -> object:
+    """Like `copy_by_pickle`, but faster for plain containers of scalars and plain tensors."""
+    if type(thing) in SCALARS:
+        return thing
+    if type(thing) is torch.Tensor and thing.layout is torch.strided and not thing.requires_grad:
+        return with_memory(thing).clone(memory_format=torch.contiguous_format)
+    if type(thing) is tuple or type(thing) is list:
+        return type(thing)([cloned(item, what, reduce) for item in thing])
+    if type(thing) is dict:
+        return {key: cloned(item, what, reduce) for key, item in thing.items()}
+    return copy_by_pickle(thing, what, reduce)
 
 
 def bytes_of(tensor: Any) -> Any:

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 
 import torch
 from torch import Tensor
 
 from gradquorum.pool.generators import seeding
 from gradquorum.pool.mirror.reach import Reach
-from gradquorum.pool.pickling import Packer, PicklingRules, unpack_own
+from gradquorum.pool.pickling import PicklingRules
 from gradquorum.pool.worker import Task
 from gradquorum.torch import _compat
 from gradquorum.torch.pool.anatomy import TorchAnatomy
 from gradquorum.torch.pool.loss import Loss
-from gradquorum.torch.pool.pickling import as_variable, by_value, has_graph
+from gradquorum.torch.pool.pickling import as_variable, by_value, cloned, has_graph
 from gradquorum.torch.pool.placement import AbstractLink
 from gradquorum.torch.pool.worker import BatchResult, Model, autocast_dtype
 
@@ -30,11 +30,13 @@ class SerialJob:
         self._generators = reach.generators()
         self._loss = Loss(loss_of, model.root, model.parameters, reach.leaves)
 
-    def run(self, tasks: Sequence[Task]) -> Generator[BatchResult]:
+    def run(self, tasks: Sequence[Task], batches: Sequence[object]) -> Generator[BatchResult]:
         """Yield each batch's result. The last one holds the sum of the gradients that the link has not taken."""
-        batches = [unpack_own(task.batch) for task in tasks]
+        parameters = self._model.parameters.values()
+        for parameter in parameters:
+            parameter.grad = None
         sums: dict[str, Tensor] = {}
-        with torch.inference_mode(False), _set_aside(self._model.parameters.values()), self._link.together(batches):
+        with torch.inference_mode(False), _without_hooks(parameters), self._link.together(batches):
             for task, batch in zip(tasks, batches, strict=True):
                 is_last = task is tasks[-1]
                 with seeding(task.seed, self._generators):
@@ -46,7 +48,8 @@ class SerialJob:
                 add_gradients(sums, {name: gradients.pop(name) for name in dense})
                 report = self._link.submit(gradients, task)
                 add_gradients(sums, gradients)
-                yield BatchResult({}, loss.item(), _detached(output), sums if is_last else {}, report)
+                output = cloned(output, "the output of loss_of", by_value)
+                yield BatchResult({}, loss.item(), output, sums if is_last else {}, report)
 
     def _caches_a_graph(self) -> bool:
         """Return whether the model holds a tensor with a graph. The step's next batch may use that graph again."""
@@ -64,29 +67,14 @@ def add_gradients(sums: dict[str, Tensor], gradients: Mapping[str, Tensor]) -> N
             sums[name].add_(gradient)
 
 
-def _detached(output: object) -> object:
-    """Return a copy of an output without autograd graphs, as a worker would send it."""
-    if output is None:
-        return None
-    return unpack_own(Packer(stays_here=True).add(output, "the output of loss_of", by_value).finish())
-
-
 @contextlib.contextmanager
-def _set_aside(parameters: Collection[Tensor]) -> Iterator[None]:
-    """Remove the parameters' gradients and hooks for a while. The hooks must see only the step's whole gradient."""
-    gradients = [one.grad for one in parameters]
+def _without_hooks(parameters: Iterable[Tensor]) -> Iterator[None]:
+    """Remove the parameters' hooks for a while, because they must see only the step's whole gradient."""
     hooks = [(some, some.copy()) for one in parameters for some in _compat.gradient_hooks(one) if some]
     try:
-        _assign(parameters, [None] * len(parameters))
         for some, _ in hooks:
             some.clear()
         yield
     finally:
-        _assign(parameters, gradients)
         for some, saved in hooks:
             some.update(saved)
-
-
-def _assign(parameters: Iterable[Tensor], gradients: Iterable[Tensor | None]) -> None:
-    for parameter, gradient in zip(parameters, gradients, strict=True):
-        parameter.grad = gradient

@@ -121,11 +121,9 @@ class RayTable(AbstractRemoteTable, TableWeight):
 
     def raise_no_values(self, what: str) -> NoReturn:
         """Raise the error for an operation that needs the table's values."""
-        cure = (
-            "call its module with ids in loss_of, or create it with sparse=False, so that it stays in the chief"
-            if self.table_round is None
-            else "read, change, save or load it inside `with pool.gathered():`"
-        )
+        cure = "in loss_of, call its module with ids, or create it with sparse=False, so that it stays in the chief"
+        if self.table_round is not None:
+            cure = f"read, change, save or load it inside `with pool.gathered():`. But {cure}"
         raise InvalidArgumentError(
             f"{what}: expected a tensor with values, got {self.member!r}, whose table is on the shards; {cure}"
         )

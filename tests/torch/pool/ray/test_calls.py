@@ -11,9 +11,6 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.pool import schedule
-from gradquorum.pool.backend import AbstractBackend
-from gradquorum.pool.pickling import unpack
-from gradquorum.pool.worker import Worker
 from gradquorum.ray import Target
 from gradquorum.targets.ray.client.apply import Sender
 from gradquorum.targets.ray.client.calls import Caller
@@ -22,38 +19,17 @@ from tests.targets.ray.support import name_of
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
 nn = torch.nn
+from tests.torch.pool.ray.inline import InlineBackend, replace_actors  # noqa: E402
+
 pytestmark = [pytest.mark.ray, pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")]
 
 BATCHES = list(torch.randint(500, (12, 32, 8), generator=torch.Generator().manual_seed(0)))
 
 
-class InlineBackend(AbstractBackend):
-    """Stands in for the actors with one worker in this process, which has the chief's modules already."""
-
-    max_tasks = 8
-
-    def start(self, worker):
-        self._worker, self._requests = Worker(), []
-
-    def stop(self, worker):
-        return "stopped"
-
-    def send(self, worker, request):
-        if request.job is not None:
-            self._worker._job = unpack(request.job.content)[-1]
-        self._requests.append(request._replace(job=None, program=None))
-
-    def receive(self, timeout):
-        return [(0, self._worker._answer(self._requests.pop()))] if self._requests else []
-
-    def close(self):
-        self.start(0)
-
-
 @pytest.fixture(autouse=True)
 def like_an_actor(ray_pool, monkeypatch):
-    monkeypatch.setattr("gradquorum.pool.loop.ActorBackend", lambda *options: InlineBackend())
-    monkeypatch.setattr(torch, "set_num_threads", lambda count: None)
+    replace_actors(monkeypatch)
+    monkeypatch.setattr(InlineBackend, "max_tasks", 8)
     monkeypatch.setattr(schedule, "_MAX_REQUEST_SECONDS", 1e6)
     with ray_pool.used():
         yield

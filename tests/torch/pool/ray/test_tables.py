@@ -4,6 +4,7 @@ These tests do not depend on workers, so the pools have none.
 """
 
 import copy
+import functools
 import io
 import pickle
 import pkgutil
@@ -20,6 +21,8 @@ torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
 in_one_process = pytest.importorskip("tests.torch.pool.plain_loop").in_one_process
 nn = torch.nn
+from tests.torch.pool.ray.inline import replace_actors  # noqa: E402
+
 pytestmark = [
     pytest.mark.ray,
     pytest.mark.usefixtures("pooled"),
@@ -60,8 +63,15 @@ class Model(nn.Module):
         return [self.kept.weight, *self.head.parameters()]
 
 
-def on_ray(model, optimizer, num_shards=2):
-    return gqt.WorkerPool(model, 0, batches_per_step=2, target=Target(num_shards), optimizer=optimizer)
+@pytest.fixture(autouse=True)
+def inline_worker():
+    with pytest.MonkeyPatch.context() as patch:
+        replace_actors(patch)
+        yield
+
+
+def on_ray(model, optimizer, num_shards=2, num_workers=1):
+    return gqt.WorkerPool(model, num_workers, batches_per_step=2, target=Target(num_shards), optimizer=optimizer)
 
 
 def call(model, ids):
@@ -71,7 +81,7 @@ def call(model, ids):
 def assert_like_one_process(make_optimizers, body):
     """Train with a plain loop and with a pool, and compare the results of `body` and the final state."""
     results = []
-    for make_pool in in_one_process, on_ray:
+    for make_pool in in_one_process, on_ray, functools.partial(on_ray, num_workers=0):
         model = Model()
         optimizers = make_optimizers(model)
         model(BATCHES[0]).backward()
@@ -79,7 +89,7 @@ def assert_like_one_process(make_optimizers, body):
         with make_pool(model, optimizers) as pool:
             seen = [body(pool, model, optimizers, i) for i, _ in enumerate(pool.backward(call, BATCHES))]
         results.append([seen, model.state_dict(), [one.state_dict()["state"] for one in optimizers]])
-    torch.testing.assert_close(results[1], results[0], rtol=1e-10, atol=1e-12)
+    torch.testing.assert_close(results[1:], results[:1] * 2, rtol=1e-10, atol=1e-12)
 
 
 def step_all(optimizers):
@@ -252,7 +262,7 @@ def test_lost_table_cannot_be_saved_until_it_is_loaded(monkeypatch, is_keyed):
 @pytest.mark.parametrize(
     "place",
     [
-        "torch.pool.ray.placement.RayPlacement.close",
+        "pool.loop.Chief.close",
         "torch.pool.ray.round.take_grad",
         "targets.ray.client.store._ShardCalls.ask_some",
         "torch._compat.swap_contents",
@@ -290,7 +300,7 @@ def test_gradients_of_a_failed_step_are_discarded():
     assert model.weight.ravel().tolist() == [0, 0, -0.5, -0.5]
 
 
-def test_dense_parameters_are_sent_only_when_changed_and_are_read_only_in_workers():
+def test_dense_parameters_are_sent_only_when_changed_and_are_written_only_in_the_chief():
     def writes(model, _):
         model.bias.data.add_(1)
         return model.weight.sum()
@@ -305,8 +315,9 @@ def test_dense_parameters_are_sent_only_when_changed_and_are_read_only_in_worker
             (model.bias if step.number == 2 else model.weight).data += 1
             expected = model(torch.ones(2)).item()
         assert sent == [[], ["trained"], ["trained"], ["frozen", "trained"]]
-        with pytest.raises(gq.InvalidArgumentError, match="bias: loss_of must only read"):
-            next(iter(pool.backward(writes, [0])))
+        before = model.bias.item()
+        list(pool.backward(writes, [0, 1]))
+        assert (model.bias.item(), pool.stats().reason) == (pytest.approx(before + 2), "loss_of writes to bias")
 
 
 def test_step_makes_only_the_expected_remote_calls(monkeypatch):
