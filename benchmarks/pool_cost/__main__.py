@@ -21,9 +21,14 @@ from benchmarks.pool_cost import processes
 from benchmarks.pool_cost.benchmark import Timing, Turn, cost_figures, speed_figures
 from benchmarks.step.models import Batch, Dlrm, Gru, Model, Towers
 
-MODELS = {"towers": (Towers, 48), "dlrm": (Dlrm, 16), "gru": (Gru, 16)}
+
+class SmallTowers(Towers):
+    BATCH_SIZE = 256
+
+
+MODELS = {"towers": (Towers, 48), "small": (SmallTowers, 256), "dlrm": (Dlrm, 16), "gru": (Gru, 16)}
 """Each model's class, and its number of batches per turn."""
-CASES = [model + variant for model in MODELS for variant in ("", ",fetch", ",large")]
+CASES = [model + variant for model in MODELS for variant in ("", ",fetch", ",large", ",writes")]
 _LARGE = 8
 """The number of ordinary batches in a large batch."""
 _M_TRIM_THRESHOLD, _M_MMAP_MAX = -1, -4
@@ -76,15 +81,28 @@ def compare(case: str, given: argparse.Namespace) -> list[Turn]:
         [Batch.joined([kind.batch(rng, given.rows) for _ in range(size)]) for _ in range(per_step)]
         for _ in range(num_steps + 1)
     ]
-    joined = itertools.cycle([Batch.joined(step) for step in steps])
     own_model, own_optimizer = _make(kind, given.rows)
     model, optimizer = _make(kind, given.rows)
-    loss_of = kind.with_fetch if variant == "fetch" else kind.forward
+    losses = []
+    if variant == "writes":  # The pool then computes in this process, so the rival accumulates the same batches.
+
+        def loss_of(model: Model, batch: Batch) -> torch.Tensor:
+            loss = model(batch)
+            losses.append(loss.item())
+            return loss
+
+        own_loss_of = loss_of
+        parts = itertools.cycle(steps)
+    else:
+        loss_of = kind.with_fetch if variant == "fetch" else kind.forward
+        own_loss_of = kind.forward
+        parts = itertools.cycle([[Batch.joined(step)] for step in steps])
     target = "ray" if given.ray else None
 
     def alone() -> None:
         own_optimizer.zero_grad()
-        own_model(next(joined)).backward()
+        for batch in (batches := next(parts)):
+            (own_loss_of(own_model, batch) / len(batches)).backward()
         own_optimizer.step()
 
     with gq.torch.WorkerPool(model, 2, batches_per_step=per_step, target=target, optimizer=optimizer) as pool:

@@ -10,6 +10,7 @@ from benchmarks.harness.report import Figure, Options, Report, figures_tables
 from benchmarks.step.benchmark import output_of
 
 MODELS = ("towers", "dlrm", "gru")
+WRITING = [f"{model},writes" for model in ("small", *MODELS)]
 ON_RAY = (*MODELS, "dlrm,fetch", "towers,large", "dlrm,large", "gru,large")
 
 Timing = dict[str, float]
@@ -23,7 +24,10 @@ def run(options: Options) -> Report:
     if sys.platform != "linux" or importlib.util.find_spec("torch") is None:
         report.text.append("skipped: it needs Linux and PyTorch; make bench RIVALS=1 installs it\n")
         return report
-    runs = {"two workers": (speed_figures, 5, ["--speed", "gru"]), "one machine": (cost_figures, 3, MODELS)}
+    runs = {
+        "two workers": (speed_figures, 5, ["--speed", "gru", *WRITING]),
+        "one machine": (cost_figures, 3, MODELS),
+    }
     if importlib.util.find_spec("ray") is None:
         report.text.append("skipped: Ray is not installed\n")
     else:
@@ -58,5 +62,5 @@ def speed_figures(cases: dict[str, list[Turn]], title: str) -> list[Figure]:
             "ms per batch": [turn["pool"]["clock"] * 1e3 for turn in turns],
             "speedup vs. one process (two threads)": [one["alone"]["clock"] / one["pool"]["clock"] for one in turns],
         }
-        figures += [Figure.of(what, samples, case, title) for what, samples in columns.items()]
+        figures += [Figure.of(what, samples, case.replace(",", ", "), title) for what, samples in columns.items()]
     return figures

@@ -20,8 +20,9 @@ from gradquorum.core.inputs.arguments import check_flag
 from gradquorum.core.inputs.slices import check_group
 from gradquorum.core.values.receipts import ApplyStatus
 from gradquorum.pool.fallback import Fallback
+from gradquorum.pool.generators import Generator as RandomGenerator
 from gradquorum.pool.generators import seeding
-from gradquorum.pool.loop import AbstractPool, AbstractWork, Chief, Steps
+from gradquorum.pool.loop import AbstractPool, Chief, Steps
 from gradquorum.pool.mirror.anatomy import Anatomy
 from gradquorum.pool.mirror.chief import ChiefMirror
 from gradquorum.pool.mirror.graph import ObjectGraph
@@ -29,6 +30,7 @@ from gradquorum.pool.mirror.reach import Reach
 from gradquorum.pool.mirror.worker import Layout, Place, WorkerMirror
 from gradquorum.pool.mirror.writes import WriteWatch
 from gradquorum.pool.pickling import PLAIN, Call, Packer, copy_by_pickle, reduce_global_generator, unpack
+from gradquorum.pool.work import AbstractWork
 from gradquorum.pool.worker import AbstractJob, Answer, Parcel, Task, seeded
 from gradquorum.targets.server.protocol.keys import known_key, remember_key
 
@@ -144,7 +146,7 @@ class WorkerPool(AbstractPool):
                 It runs in this process.
             prefetch: whether to load the next step's batches while the workers compute. Prefetched batches are lost if
                 you ``break``.
-            timeout: the time limit for each step, in seconds; None for no limit.
+            timeout: the time limit for each step on the workers, in seconds; None for no limit.
 
         Raises:
             InvalidArgumentError: an argument is invalid or cannot be pickled, another loop is open, `gradient_of`
@@ -252,8 +254,8 @@ class _Work(AbstractWork[PoolStep, _Result]):
         self._gradient_of = gradient_of
         self._scratch_writes = scratch_writes
         self._anatomy = Anatomy(PLAIN)
-        self._reach: Reach | None = None
-        """What the function can reach, once a step has run in the chief."""
+        self._generators: list[tuple[RandomGenerator, int]] | None = None
+        """The user's random generators, if a step has run in the chief since the workers got their job."""
         if has_workers:
             self._pack_job(())
 
@@ -267,7 +269,7 @@ class _Work(AbstractWork[PoolStep, _Result]):
             packer.add(Call(remember_key, (address, key)), "key")
         packer.add(layout, "gradient_of", reduce_global_generator, may_omit=True)
         self.job = Parcel(packer.add(Call(_Job, (self._round.group, layout, self._scratch_writes)), "group").finish())
-        self._reach = None
+        self._generators = None
 
     def pack(self, batch: Any, what: str) -> bytes:
         return Packer().add(batch, what).finish()
@@ -278,17 +280,18 @@ class _Work(AbstractWork[PoolStep, _Result]):
     def begin(self, *, is_here: bool) -> int:
         if not is_here:
             with self._anatomy.reading_once():
-                if self._reach is None:
+                needs_job = self._generators is not None
+                if not needs_job:
                     self._mirror.update()
-                if self._reach is not None or self._mirror.is_outdated:
+                if needs_job or self._mirror.is_outdated:
                     self._pack_job(self._mirror.late_code)
         return self._round.begin()
 
     def run_here(self, tasks: Sequence[Task], batches: Sequence[object]) -> Generator[_Result]:
-        self._reach = self._reach or Reach(self._anatomy, [self._gradient_of])
-        generators = self._reach.generators()
+        if self._generators is None:
+            self._generators = Reach(self._anatomy, [self._gradient_of]).generators()
         for task, batch in zip(tasks, batches, strict=True):
-            with seeding(task.seed, generators):
+            with seeding(task.seed, self._generators):
                 returned = self._gradient_of(batch)
             yield copy_by_pickle(_submit(self._round.group, returned, task), _OUTPUT)
 

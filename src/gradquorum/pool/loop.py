@@ -4,21 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import gc
 import inspect
-import itertools
 import logging
-import math
 import os
 import reprlib
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Generic, NamedTuple, Self, TypeVar
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Self
 
 from gradquorum.core.errors import ClosedError, InvalidArgumentError, show
 from gradquorum.core.inputs.arguments import check_count, check_flag, check_timeout
-from gradquorum.core.inputs.arrays import as_real
 from gradquorum.core.inputs.limits import MAX_WORKERS
 from gradquorum.core.system.signals import HeldSignals
 from gradquorum.pool.actors import ActorBackend, actor_options
@@ -26,72 +22,15 @@ from gradquorum.pool.backend import AbstractBackend, worker_environment
 from gradquorum.pool.dispatcher import Dispatcher, Plan
 from gradquorum.pool.fallback import Fallback, WriteError
 from gradquorum.pool.generators import restoring_globals
-from gradquorum.pool.pickling import ChiefOnly, copy_by_pickle, unpack_own
+from gradquorum.pool.pickling import ChiefOnly
 from gradquorum.pool.processes import ProcessBackend
+from gradquorum.pool.reader import Batch, BatchReader, find_stateful
 from gradquorum.pool.stats import PoolStats, StepClock
 from gradquorum.pool.unsent import UnsentError
-from gradquorum.pool.worker import Parcel, Task, Worker
-
-S = TypeVar("S")
-R = TypeVar("R")
+from gradquorum.pool.work import AbstractWork, R, S
+from gradquorum.pool.worker import Task, Worker
 
 _logger = logging.getLogger("gradquorum")
-
-
-class AbstractWork(ABC, Generic[S, R]):
-    """The chief's side of one loop. `S` is the type of a step's result, and `R` that of a batch's."""
-
-    job: Parcel
-    """The job that the workers need for the current step."""
-
-    @abstractmethod
-    def pack(self, batch: Any, what: str) -> bytes:
-        """Serialize a batch. `what` names the batch in error messages."""
-
-    def copy(self, batch: Any, what: str) -> object:
-        """Return a copy of a batch that stays in the chief."""
-        return copy_by_pickle(batch, what)
-
-    @abstractmethod
-    def unpack(self, result: bytes) -> R:
-        """Deserialize a worker's result."""
-
-    def weigh(self, weights: list[float]) -> list[float]:
-        """Adjust the weights that the user gave a step's batches, for example by normalizing them to sum to 1."""
-        return weights
-
-    @abstractmethod
-    def begin(self, *, is_here: bool) -> int:
-        """Prepare a step for the workers or for `run_here`, and drop the gradients of an unfinished one.
-
-        Returns:
-            The `local_step`, the step number with which the gradients are tagged.
-        """
-
-    @abstractmethod
-    def run_here(self, tasks: Sequence[Task], batches: Sequence[object]) -> Generator[R]:
-        """Compute a step's batches in order, on the user's own objects. The workers then need a new job."""
-
-    def parcels(self, wanted: set[Hashable]) -> Mapping[Hashable, Parcel]:
-        """Return the parcels whose data has changed since the job was pickled.
-
-        Also return a parcel for each key in `wanted`. These keys name data that a worker has modified and must reload.
-        """
-        return {}
-
-    @abstractmethod
-    def finish(self, number: int, results: list[R], weights: list[float]) -> S | None:
-        """Combine the tasks' results into the step's result. Return None to skip the loop's body for this step."""
-
-    @abstractmethod
-    def abort(self) -> None:
-        """Ensure that no gradient of the current step is ever counted."""
-
-    def after_body(self) -> None:
-        """Run checks after each iteration of the user's loop body."""
-
-    def after_last_step(self) -> None:
-        """Run checks after the batches are exhausted. A ``break`` skips this, because it could not raise."""
 
 
 class Steps(ChiefOnly, Iterator[S]):
@@ -141,80 +80,6 @@ class _SizedSteps(Steps[S]):
 
     def __len__(self) -> int:
         return self.length
-
-
-class _Batch(NamedTuple):
-    number: int
-    content: bytes
-    """The serialized batch, or nothing if the batch stays in the chief."""
-    copy: object
-    weight: float
-
-    def value(self) -> object:
-        return unpack_own(self.content) if self.content else self.copy
-
-
-class _BatchReader:
-    """Reads each step's batches, and copies each batch immediately, because an iterable may reuse its memory."""
-
-    def __init__(
-        self, work: AbstractWork[Any, Any], batches: Iterable[Any], size: int, weight: Any, clock: StepClock
-    ) -> None:
-        self._clock = clock
-        self._work, self._size, self._weight = work, size, weight
-        self.is_for_workers = True
-        self._batches = enumerate(batches)
-        self._ahead: list[_Batch] | Exception | None = None
-
-    def prefetch(self) -> None:
-        """Read the next step's batches now. If that fails, the next `read` raises the error."""
-        self._clock.enter("loader")
-        try:
-            self._ahead = self.read()
-        except Exception as error:
-            self._ahead = error
-        self._clock.enter("computing")
-
-    def read(self) -> list[_Batch]:
-        """Return the next step's batches, or an empty list after the last step."""
-        ahead, self._ahead = self._ahead, None
-        if isinstance(ahead, Exception):
-            raise ahead
-        if ahead is None:
-            ahead = [self._pack(*one) for one in itertools.islice(self._batches, self._size)]
-            if len(ahead) < self._size:  # Some iterators restart if they are advanced after their end.
-                self._batches = enumerate(())
-        return ahead
-
-    def _pack(self, number: int, batch: Any) -> _Batch:
-        weight = 1.0 if self._weight is None else as_real(f"weight of batch {number}", self._weight(batch))
-        if not 0 <= weight < math.inf:
-            raise InvalidArgumentError(f"weight of batch {number}: expected a finite number of 0 or more, got {weight}")
-        self._clock.enter("moving")
-        if self.is_for_workers:
-            packed = _Batch(number, self._work.pack(batch, f"batch {number}"), None, weight)
-        else:
-            packed = _Batch(number, b"", self._work.copy(batch, f"batch {number}"), weight)
-        self._clock.enter("loader")
-        return packed
-
-
-def _find_stateful(batches: object, depth: int = 4) -> object | None:
-    """Search `batches` and its sources, such as a loader or a sampler, for an object with a `state_dict`."""
-    # Skip callables, so that an iterable model is not mistaken for a loader.
-    if not depth or not isinstance(batches, Iterable) or callable(batches):
-        return None
-    if hasattr(type(batches), "state_dict"):
-        return batches
-    attributes = getattr(batches, "__dict__", {})
-    sources = [attributes.get(name) for name in ("iterable", "dataset", "sampler", "batch_sampler")]
-    if isinstance(batches, Iterator):
-        # Only the garbage collector can reveal the source of a generator, `enumerate` or `islice`.
-        sources += gc.get_referents(batches)
-    for source in sources:
-        if (found := _find_stateful(source, depth - 1)) is not None:
-            return found
-    return None
 
 
 class Chief:
@@ -333,7 +198,7 @@ class Chief:
 
     def _check_prefetch(self, batches: object) -> None:
         """Warn once if prefetching would make a loader's saved state skip batches."""
-        if not self._has_warned_of_prefetch and (source := _find_stateful(batches)) is not None:
+        if not self._has_warned_of_prefetch and (source := find_stateful(batches)) is not None:
             self._has_warned_of_prefetch = True
             _logger.warning(
                 "with prefetch=True, the %s is one step ahead of the training. If you save its state_dict() inside "
@@ -347,7 +212,7 @@ class Chief:
         """Yield the result of each step. The user's loop body runs at the `yield`."""
         self.clock.begin()
         self.fallback.begin_loop()
-        reader = _BatchReader(work, batches, self.batches_per_step, weight, self.clock)
+        reader = BatchReader(work, batches, self.batches_per_step, weight, self.clock)
         reader.is_for_workers = self._tries_workers
         while step_batches := reader.read():
             self.check_open()
@@ -372,7 +237,7 @@ class Chief:
     def _step(
         self,
         work: AbstractWork[S, R],
-        step_batches: list[_Batch],
+        step_batches: list[Batch],
         timeout: float | None,
         meanwhile: Callable[[], None] | None,
     ) -> S | None:
@@ -409,7 +274,7 @@ class Chief:
         self,
         work: AbstractWork[S, R],
         tasks: list[Task],
-        step_batches: list[_Batch],
+        step_batches: list[Batch],
         timeout: float | None,
         meanwhile: Callable[[], None] | None,
     ) -> list[R]:
@@ -420,7 +285,7 @@ class Chief:
         self.clock.enter("moving")
         return [work.unpack(result) for result in results]
 
-    def _run_here(self, work: AbstractWork[S, R], tasks: list[Task], step_batches: list[_Batch]) -> list[R]:
+    def _run_here(self, work: AbstractWork[S, R], tasks: list[Task], step_batches: list[Batch]) -> list[R]:
         batches = [batch.value() for batch in step_batches]
         results: list[R] = []
         with restoring_globals(), contextlib.closing(work.run_here(tasks, batches)) as computed:
@@ -438,7 +303,7 @@ class Chief:
             self.fallback.num_steps += 1
         return results
 
-    def _describe(self, step_batches: list[_Batch], slot: int) -> str:
+    def _describe(self, step_batches: list[Batch], slot: int) -> str:
         shown = " ".join(reprlib.repr(step_batches[slot].value()).split())
         return f"batch {step_batches[slot].number} (step {self.step}, slot {slot}): {shown}"
 

@@ -16,8 +16,8 @@ from gradquorum.pool.mirror.worker import ABSENT
 from gradquorum.pool.pickling import Reducer
 from gradquorum.pool.worker import Parcel
 
-_SLOW_SHARE = 0.25
-"""Warn if reading one value takes this share of the steps."""
+_SLOW_SHARE = 0.15
+"""Warn if the chief's reading of one value takes this share of the steps. The workers read it too."""
 
 
 class ChiefMirror:

@@ -48,9 +48,10 @@ class SlowValues:
 def warn_of_slow_reads(name: str) -> None:
     """Tell the user how to spare the chief from reading a constant."""
     _logger.warning(
-        "%s holds data that slows the steps down, because the pool reads all of it before each step, to find changes. "
+        "%s holds data that slows the steps down, because the pool reads all of it around each batch, to find changes. "
         "If the workers do not need it, keep it in a variable that their function does not refer to. If it is a "
         "constant array, save it with np.save, and open it with np.load(path, mmap_mode='r'). In a model, you can make "
-        "it an nn.Parameter with requires_grad=False instead",
+        "it an nn.Parameter with requires_grad=False instead. Load any other constant, such as a tokenizer, in a "
+        "function with @functools.cache",
         name,
     )

@@ -104,7 +104,7 @@ class Unreadable:
 
 @pytest.mark.parametrize(("bad", "error"), [(BATCHES[0] + 500, gq.InvalidArgumentError), (Unreadable(), ValueError)])
 def test_error_names_the_failing_batch_of_a_request(bad, error, monkeypatch):
-    monkeypatch.setattr("gradquorum.pool.loop.unpack_own", lambda batch: None)
+    monkeypatch.setattr("gradquorum.pool.reader.unpack_own", lambda batch: None)
     with pytest.raises(error, match=r"for batch 6 \(step 1, slot 2\)"):
         list(train(Model.forward, [*BATCHES[:6], bad, BATCHES[7]]))
 
