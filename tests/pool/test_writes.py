@@ -1,5 +1,7 @@
 """A function that writes runs in the chief, so its writes are those of one process. Hashing a string raises."""
 
+import contextlib
+import io
 import os
 import sys
 import types
@@ -76,6 +78,24 @@ def test_loop_tries_the_workers_once_more_and_each_loop_starts_anew(pool, batche
     for _ in range(2):
         assert chiefs_steps(pool, lambda batch: batch in batches and written.append(batch)) == list(steps)
     assert written == list(batches) * 2
+
+
+@pytest.mark.parametrize("kind", ["file", "StringIO"])
+def test_text_is_written_and_read_as_in_one_process(pool, tmp_path, kind):
+    with open(tmp_path / "log", "w+") if kind == "file" else io.StringIO() as file:
+        outputs_of(pool, lambda batch: print(batch, file=file))
+        file.seek(0)
+        assert outputs_of(pool, lambda batch: int(file.readline())) == list(range(24))
+
+
+def test_use_of_an_unpicklable_value_arrives_although_the_function_swallows_errors(pool):
+    def run(batch):
+        with contextlib.suppress(Exception):
+            next(numbers)
+
+    numbers = (number for number in range(99))
+    outputs_of(pool, run)
+    assert next(numbers) == 24
 
 
 @pytest.fixture

@@ -58,8 +58,8 @@ class Fallback:
             self.reason = f"{self._function} writes to {error}"
             advice = (
                 f". To use the workers, write `return {self._result}, extra` in {self._function}, and move the write "
-                "into the loop's body: `for extra in step.outputs: ...`. If nothing needs the written values after "
-                "their batch, open the pool with scratch_writes=True"
+                "into the loop's body: `for extra in step.outputs: ...`. If no later batch and no other code reads "
+                "the written values, open the pool with scratch_writes=True"
             )
         else:
             self.reason = f"{self._function} uses a value that the workers lack: {error}"

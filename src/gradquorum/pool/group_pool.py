@@ -73,8 +73,8 @@ class WorkerPool(AbstractPool):
             the same seed: pass `seed`, or open the pool after the same `numpy.random.seed` and the same draws.
         threads_per_worker: the number of OpenMP and BLAS threads in each worker. On Ray, it also sets ``num_cpus``.
         worker_options: options for the Ray actors, such as ``resources``.
-        scratch_writes: whether the workers may drop what `gradient_of` writes, so that it need not run in this process.
-            Pass True only for speed, and only if nothing needs the written values after their batch.
+        scratch_writes: whether `gradient_of` stays on the workers if it writes. The writes then never reach this
+            process. Pass True only for speed, and only if no later batch and no other code reads the written values.
 
     Raises:
         InvalidArgumentError: an argument is invalid.
@@ -130,8 +130,8 @@ class WorkerPool(AbstractPool):
         or `discard`. Here ``params`` is a `Parameters`, which stores and updates the tables like a parameter server.
         After `Parameters.load`, the step numbers continue from the checkpoint's step.
 
-        If `gradient_of` writes to anything, such as a list of losses, the pool computes that step in this process
-        instead, one batch after another. After a second such step, it does so for the rest of the loop.
+        If `gradient_of` writes to one of your objects, such as a list of losses, the pool computes that step in this
+        process instead, one batch after another. After a second such step, it does so for the rest of the loop.
 
         If a step fails or times out, its gradients are dropped and `group.global_step` advances by one. The pool can
         then be used again.
@@ -287,7 +287,7 @@ class _Work(AbstractWork[PoolStep, _Result]):
                     self._pack_job(self._mirror.late_code)
         return self._round.begin()
 
-    def run_here(self, tasks: Sequence[Task], batches: Sequence[object]) -> Generator[_Result]:
+    def run_here(self, tasks: Sequence[Task], batches: Sequence[object], *, is_single: bool) -> Generator[_Result]:
         if self._generators is None:
             self._generators = Reach(self._anatomy, [self._gradient_of]).generators()
         for task, batch in zip(tasks, batches, strict=True):

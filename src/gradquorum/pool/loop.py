@@ -288,7 +288,10 @@ class Chief:
     def _run_here(self, work: AbstractWork[S, R], tasks: list[Task], step_batches: list[Batch]) -> list[R]:
         batches = [batch.value() for batch in step_batches]
         results: list[R] = []
-        with restoring_globals(), contextlib.closing(work.run_here(tasks, batches)) as computed:
+        with (
+            restoring_globals(),
+            contextlib.closing(work.run_here(tasks, batches, is_single=self._tries_workers)) as computed,
+        ):
             try:
                 for result in computed:
                     results.append(result)

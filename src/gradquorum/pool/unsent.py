@@ -6,6 +6,8 @@ uses it. That step then runs in the chief.
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
 from typing import NoReturn
 
 from gradquorum.core.errors import InvalidArgumentError
@@ -19,6 +21,25 @@ _USES = (
 
 class UnsentError(InvalidArgumentError):
     """A worker has used a value that it lacks."""
+
+
+_last_message: str | None = None
+
+
+def _raise(message: str) -> NoReturn:
+    global _last_message
+    _last_message = message
+    raise UnsentError(message)
+
+
+@contextlib.contextmanager
+def noticing_uses() -> Iterator[None]:
+    """Return a context manager that raises `UnsentError` again if the code inside has swallowed it."""
+    global _last_message
+    _last_message = None
+    yield
+    if _last_message is not None:
+        raise UnsentError(_last_message)
 
 
 class Unsent:
@@ -38,13 +59,13 @@ class Unsent:
     @classmethod
     def __torch_function__(cls, function: object, types: object, args: object = (), kwargs: object = None) -> NoReturn:
         """Keep PyTorch's functions from raising a `TypeError` instead."""
-        raise UnsentError("a tensor with an autograd graph, or a value that cannot be pickled")
+        _raise("a tensor with an autograd graph, or a value that cannot be pickled")
 
     def __repr__(self) -> str:
         return f"<{self._message}>"
 
     def _fail(self, *arguments: object, **keywords: object) -> NoReturn:
-        raise UnsentError(self._message)
+        _raise(self._message)
 
 
 for _name in *_USES.split(), *_OPERATORS.split(), *(f"r{name}" for name in _OPERATORS.split()):

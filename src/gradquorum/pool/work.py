@@ -44,8 +44,11 @@ class AbstractWork(ABC, Generic[S, R]):
         """
 
     @abstractmethod
-    def run_here(self, tasks: Sequence[Task], batches: Sequence[object]) -> Generator[R]:
-        """Compute a step's batches in order, on the user's own objects. The workers then need a new job."""
+    def run_here(self, tasks: Sequence[Task], batches: Sequence[object], *, is_single: bool) -> Generator[R]:
+        """Compute a step's batches in order, on the user's own objects. The workers then need a new job.
+
+        `is_single` means that the next step tries the workers again.
+        """
 
     def parcels(self, wanted: set[Hashable]) -> Mapping[Hashable, Parcel]:
         """Return the parcels whose data has changed since the job was pickled.

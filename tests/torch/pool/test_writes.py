@@ -169,6 +169,13 @@ def late_layer(model):
     return write, lambda: len(model)
 
 
+def attribute_of_a_parameter(model):
+    model[2].bias.count = 0
+    return lambda model, ids, loss: setattr(
+        model[2].bias, "count", model[2].bias.count + 1
+    ), lambda: model[2].bias.count
+
+
 def late_freezing(model):
     return lambda model, ids, loss: model[2].bias.requires_grad_(bool(ids[0] < 40)).detach().sum(), lambda: None
 
@@ -209,7 +216,7 @@ WRITERS = [
     *(last_loss_in_a_dict, loss_of_each_id, vocabulary, cursor, count_of_hard_batches, moving_average),
     *(shuffled_and_popped_list, time_of_the_last_batch, list_in_a_hook, late_hook, late_layer, late_freezing),
     *(metric_outside, metric_on_the_model, spectral_norm, statistics_beside_a_count, statistics_of_a_teacher),
-    *(next_of_an_iterator, stack_of_losses_with_their_graphs),
+    *(attribute_of_a_parameter, next_of_an_iterator, stack_of_losses_with_their_graphs),
 ]
 """Each prepares a model. It returns a function that writes and may add to the loss, and one that reads the result."""
 
@@ -389,6 +396,19 @@ def test_steps_in_the_chief_have_the_bits_of_the_workers(pool, request):
     request.addfinalizer(functools.partial(torch.set_num_threads, torch.get_num_threads()))
     torch.set_num_threads(1)
     torch.testing.assert_close(run([]), run(None), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("pool", [2], indirect=True)
+def test_step_that_fills_a_cache_has_the_workers_threads_and_a_loop_in_the_chief_has_its_own(pool, request):
+    def threads(write):
+        steps = pool.backward(lambda top, ids: (top.m(ids).sum(), (write(), torch.get_num_threads())[1]), BATCHES[:6])
+        return [step.outputs[0] for step in steps]
+
+    request.addfinalizer(functools.partial(torch.set_num_threads, torch.get_num_threads()))
+    torch.set_num_threads(2)
+    pool.holder.add_module("m", make_model())
+    cache, calls = {}, []
+    assert (threads(lambda: cache.setdefault(0, 0)), threads(lambda: calls.append(0))) == ([1, 1, 1], [1, 2, 2])
 
 
 def bert():

@@ -4,6 +4,7 @@ import argparse
 import collections
 import copy
 import gc
+import importlib
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
@@ -366,6 +367,18 @@ def test_failed_save_of_any_object_leaves_the_earlier_file(tmp_path, holder):
     with outdated():
         torch.save(kept, path)
     assert path.read_bytes() == before
+
+
+def test_save_searches_for_copies_only_while_one_is_alive(monkeypatch):
+    copies, searched = importlib.import_module("gradquorum.torch.weights.copies"), []
+    monkeypatch.setattr(copies, "_followed", type(copies._followed)())
+    monkeypatch.setattr(copies, "_containers_in", lambda saved: searched.append(saved) or [])
+    state = start_numbered()[0].state_dict()
+    keeping.saved(1)
+    del state
+    gc.collect()
+    keeping.saved(2)
+    assert searched == [1]
 
 
 def test_entry_with_an_attribute_loads_with_weights_only():

@@ -193,6 +193,8 @@ class Anatomy:
             return Kind.CONTAINER
         if issubclass(cls, np.ndarray):
             return Kind.ARRAY
+        if cls in (io.StringIO, io.BytesIO):
+            return Kind.OPAQUE
         if issubclass(cls, generators.generator_types()):
             return Kind.GENERATOR
         if (

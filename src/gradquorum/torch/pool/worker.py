@@ -231,13 +231,20 @@ class Job(AbstractJob):
         return [one.detach() for one in self._model.parameters.values() if type(one) is torch.nn.Parameter]
 
     def _identities(self) -> dict[str, tuple[Any, ...]]:
-        """Return each parameter's id, version counter, data pointer and flag. Comparing them detects a write."""
+        """Return each parameter's identity and settings. Comparing them detects a write."""
         return {
-            f"{path}.{name}".lstrip("."): (id(one), _compat.version_of(one), _address(one), one.requires_grad)
+            f"{path}.{name}".lstrip("."): _identity(one)
             for path, module in self._model.modules.items()
             for name, one in _compat.own_parameters(module).items()
             if one is not None
         }
+
+
+def _identity(parameter: torch.Tensor) -> tuple[object, ...]:
+    attributes = []
+    if type(parameter) is torch.nn.Parameter:  # The compiler adds private attributes.
+        attributes = [id(value) for name, value in vars(parameter).items() if not name.startswith("_")]
+    return id(parameter), _compat.version_of(parameter), _address(parameter), parameter.requires_grad, attributes
 
 
 def _address(parameter: torch.Tensor) -> int:
