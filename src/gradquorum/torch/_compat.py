@@ -337,10 +337,13 @@ def compiler_options(thing: object) -> tuple[object, bool, bool | None] | None:
     """
     if type(thing).__name__ != "OptimizeContext" or type(thing).__module__ != _COMPILER_MODULE:
         return None
-    backend = _callback_of(thing)
+    return _innermost_backend(_callback_of(thing)), getattr(thing, "fullgraph", False), _is_dynamic(thing)
+
+
+def _innermost_backend(backend: Any) -> object:
     while hasattr(backend, "_torchdynamo_orig_backend"):
         backend = backend._torchdynamo_orig_backend  # noqa: SLF001
-    return backend, getattr(thing, "fullgraph", False), _is_dynamic(thing)
+    return backend
 
 
 def make_compiler(backend: object, fullgraph: bool, dynamic: bool | None) -> object:
@@ -348,12 +351,79 @@ def make_compiler(backend: object, fullgraph: bool, dynamic: bool | None) -> obj
     return _function("_dynamo.optimize", _COMPILING)(backend, nopython=fullgraph, dynamic=dynamic)
 
 
-def compilers() -> list[tuple[object, str]]:
-    """Return the owner and name of each function at which TorchScript, Dynamo or export starts compiling."""
-    places = [(_function("_dynamo.output_graph.OutputGraph", "enable"), "__init__")]
-    if hasattr(script := _first("jit._recursive"), "create_script_module"):
-        places.append((script, "create_script_module"))
-    return places
+def script_compilers() -> list[tuple[object, str]]:
+    """Return the owner and name of each function at which TorchScript starts compiling."""
+    script = _first("jit._recursive")
+    return [(script, "create_script_module")] if hasattr(script, "create_script_module") else []
+
+
+DYNAMO = "torch._dynamo"
+"""The package that traces for `torch.compile` and for a strict export. The names below need it to be imported."""
+
+
+def graph_constructor() -> tuple[object, str]:
+    """Return the owner and name of the function at which Dynamo starts on a graph."""
+    return _function("_dynamo.output_graph.OutputGraph", "sparsify"), "__init__"
+
+
+class DynamoPlaces(NamedTuple):
+    """The owner and name of each function that we patch so that `torch.compile` supports sparsified tables."""
+
+    wrap_value: tuple[object, str]
+    """Dynamo decides here how to trace a value. It takes no tensor subclass that has a `__torch_dispatch__`."""
+    subclass_of: tuple[object, str]
+    """Returns the subclass whose `__torch_function__` Dynamo must trace, or None."""
+    call_backend: tuple[object, str]
+
+
+class VariableBuilder(Protocol):
+    """The owner of `DynamoPlaces.wrap_value`."""
+
+    tx: Any
+
+    def wrap_tensor(self, value: object) -> object:
+        """Make a tensor an input of the graph."""
+
+
+def dynamo_places() -> DynamoPlaces | None:
+    """Return None if PyTorch lacks one of the functions. Each graph then needs plain tables, like an export."""
+    builder = _first("_dynamo.variables.builder")
+    places = DynamoPlaces(
+        (getattr(builder, "VariableBuilder", None), "_wrap"),
+        (builder, "infer_subclass_type"),
+        (graph_constructor()[0], "call_user_compiler"),
+    )
+    return places if all(hasattr(*place) for place in places) else None
+
+
+def runs_through_us(graph: Any) -> bool:
+    """Return whether each run of Dynamo's `OutputGraph` calls the result of `DynamoPlaces.call_backend`."""
+    is_stored = graph.export or graph.package is not None or torch.compiler.is_exporting()
+    is_captured = getattr(graph.compiler_fn, "__name__", "") == "fullgraph_compiler"  # As by `aot_compile`.
+    return not (is_stored or is_captured) and dynamo_places() is not None
+
+
+def uses_cuda_graphs(graph: Any) -> bool:
+    """Return whether the backend of Dynamo's `OutputGraph` records CUDA graphs."""
+    backend = _innermost_backend(graph.compiler_fn)
+    is_default = bool(_first("_inductor.config.triton.cudagraphs"))
+    is_chosen: bool = getattr(backend, "config", {}).get("triton.cudagraphs", is_default)
+    return is_chosen or getattr(backend, "compiler_name", "") == "cudagraphs"
+
+
+def is_checkpointing(target: object) -> bool:
+    """Return whether a node's target is activation checkpointing. Its arguments are a graph and that graph's inputs."""
+    return target is _first("ops.higher_order.tag_activation_checkpoint")
+
+
+def is_transform(target: object) -> bool:
+    """Return whether a node's target belongs to `torch.func` or to forward-mode differentiation."""
+    return any(word in str(getattr(target, "__name__", "")) for word in ("_increment_nesting", "dual_level"))
+
+
+def forget_compiled_code() -> None:
+    """Make Dynamo compile each function again at its next call."""
+    _function("_dynamo.reset_code_caches", "sparsify")()
 
 
 def has_compiled() -> bool:

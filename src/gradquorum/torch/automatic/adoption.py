@@ -17,6 +17,7 @@ from gradquorum.torch.kernels.choice import is_small_on_gpu, kernels_for
 from gradquorum.torch.patches import SWAP_TENSORS, Function, Patches
 from gradquorum.torch.report import IS_HELD, TableLog
 from gradquorum.torch.weights.bypasses import patch_bypasses
+from gradquorum.torch.weights.compiling import has_exported, precede_exports
 from gradquorum.torch.weights.gradients import TableGradient
 from gradquorum.torch.weights.moments import state_to_save
 from gradquorum.torch.weights.self_check import passes_check
@@ -25,11 +26,11 @@ from gradquorum.torch.weights.state_dicts import swap_untracked
 from gradquorum.torch.weights.swapping import is_accumulator_kept, run_with_predecessors
 from gradquorum.torch.weights.watched import Attributes
 
-IS_COMPILED = "the program uses torch.compile or a strict export"
+IS_EXPORTED = "the program uses a strict export or aot_compile"
 
 
 class AdoptedTables:
-    """Sparsifies tables, and releases them before an operation that does not support them, such as compiling.
+    """Sparsifies tables, and releases them before an operation that does not support them, such as an export.
 
     The next optimizer step may sparsify a released table again.
 
@@ -40,10 +41,9 @@ class AdoptedTables:
 
     def __init__(self, patches: Patches, defers: bool) -> None:
         self._defers = defers
-        self._compilers = _compat.compilers()
         self._weights: weakref.WeakValueDictionary[int, Tensor] = weakref.WeakValueDictionary()
         self._release_patches: Patches | None = None
-        """The patches that release tables. We remove the patches before compilation, so that they are never traced."""
+        """The patches that release tables. We remove the patches before an export, so that they are never traced."""
         self._lock = new_rlock()
         """Guards all fields."""
         self._lasting: Patches | None = None
@@ -75,16 +75,17 @@ class AdoptedTables:
         patches = Patches()
         patches.wrap(nn.Module, _compat.CONVERT_METHOD, self._convert)
         patches.intercept(SWAP_TENSORS, self._swap)
-        for owner, name in self._compilers:
+        for owner, name in _compat.script_compilers():
             patches.precede(owner, name, self._release_all)
+        precede_exports(patches, self._release_all)
         return patches
 
     def adopt(self, weight: Tensor, log: TableLog) -> str | None:
         """Sparsify a plain parameter that has a gradient, or return why that is not possible now."""
         if type(weight) is not nn.Parameter:
             return "it is a tensor, not an nn.Parameter"
-        if _compat.has_compiled():  # Compiled code may read the table's memory directly, or require a single graph.
-            return IS_COMPILED
+        if has_exported():
+            return IS_EXPORTED
         if taken := vars(weight).keys() & Attributes.__slots__:
             return f"it has an attribute {min(taken)}, and we need that name"
         with self._lock:
@@ -132,6 +133,8 @@ class AdoptedTables:
         If the ranks of `DistributedDataParallel` send each other the table's touched rows, release it only when its
         gradient is dense. Even then, keep it sparsified if the ranks have agreed that the next update is sparse.
         """
+        if weight.deferred.is_compiled:
+            return
         # `pinned_by` holds the DDP reducers that send the rows. `lockstep` records the agreement on a sparse update.
         if not weight.policy.pinned_by or (is_dense and weight.deferred.lockstep is None):
             self.release(weight)
@@ -144,12 +147,15 @@ class AdoptedTables:
             self._weights.pop(id(weight), None)
 
     def _swap(self, original: Function, /, *args: object, **kwargs: object) -> object:
-        self._release_all()
+        if not torch.compiler.is_compiling():
+            self._release_all()
         return swap_untracked(original, *args, **kwargs)
 
     def _convert(self, original: Function, module: nn.Module, /, *args: object, **kwargs: object) -> object:
         """Run a conversion such as `Module.to`, and release the tables that our kernels no longer support."""
         result = original(module, *args, **kwargs)
+        if torch.compiler.is_compiling():
+            return result
         with self._lock:
             weights = list(self._weights.values())
         for weight in weights:

@@ -22,6 +22,7 @@ from torch.optim.sgd import SGD
 from torch.optim.sparse_adam import SparseAdam
 
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.system.imports import when_imported
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.torch import _compat
 from gradquorum.torch.automatic.closing import report_at_exit
@@ -71,6 +72,7 @@ class _Switch:
         # program stores references to the originals. Until a table is sparsified, the wrappers just call the originals.
         self._patches.rebind(TO_DLPACK, SWAP_TENSORS)
         watch_cuda_graphs(self._patches)
+        _watch_compiler_once_imported()
         # A table is a plain parameter before its first step and after an evaluation, which is when programs save it.
         if _compat.SAVE_METHOD in vars(torch.nn.Module):
             self._patches.wrap(torch.nn.Module, _compat.SAVE_METHOD, functools.partial(save_and_track, track, LARGE))
@@ -147,6 +149,18 @@ class _Switch:
         return self._takeover
 
 
+@functools.cache
+def _watch_compiler_once_imported() -> None:
+    """Patch Dynamo before its first graph. Importing it now would cost every program a second or more."""
+
+    def watch(_: object) -> None:
+        from gradquorum.torch.weights.compiling import watch_compiler
+
+        watch_compiler()
+
+    when_imported({_compat.DYNAMO: watch})
+
+
 def _model_of(ddp: torch.nn.Module, /, module: object = None, *_: object, **__: object) -> torch.nn.Module | None:
     """Return the model that DDP wraps, given the arguments of DDP's constructor, `__setstate__` or another method."""
     if not isinstance(module, torch.nn.Module):
@@ -186,9 +200,9 @@ def enable(*, defer: bool = True, quiet: bool = False) -> AbstractContextManager
       out-of-date rows.
     * `enable` patches `to_dlpack` in the globals of every module, which covers imports. If you stored that function
       elsewhere before calling `enable`, it can export out-of-date rows.
-    * `torch.compile`, TorchScript or `disable` can raise while another thread uses a table. A second thread can also
+    * An export, TorchScript or `disable` can raise while another thread uses a table. A second thread can also
       get an error when it starts to train a table that is already sped up.
-    * Full-graph compilation needs to turn a table back into a plain parameter. That fails while a profiler, or a hook
+    * A strict export needs to turn a table back into a plain parameter. That fails while a profiler, or a hook
       on the table's `AccumulateGrad` node, holds a reference to the table.
     * If you call `disable` between the forward and the backward pass, `autograd.grad` and ``backward(inputs=...)`` do
       not compute the table's gradient.

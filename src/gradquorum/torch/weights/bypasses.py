@@ -15,6 +15,7 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.patches import SWAP_TENSORS, TO_DLPACK, Function, Patches
 from gradquorum.torch.weights.base import replaced
+from gradquorum.torch.weights.compiling import precede_exports, watch_compiler
 from gradquorum.torch.weights.deferred import use_all_tables
 from gradquorum.torch.weights.gradients import TableGradient
 from gradquorum.torch.weights.kept import unwatch_kept_tensors
@@ -37,11 +38,13 @@ def patch_bypasses() -> None:
     if _patches is not None:
         return
     _exclude_from_compiler()
+    watch_compiler()
     with Patches() as patches:
         for owner, name in _compat.exporters():
             patches.wrap(owner, name, _export)
-        for owner, name in _compat.compilers():
+        for owner, name in _compat.script_compilers():
             patches.precede(owner, name, unwatch_kept_tensors)
+        precede_exports(patches, unwatch_kept_tensors)
         patches.intercept(TO_DLPACK, torch.compiler.disable(_export, reason="to_dlpack reads the memory of a tensor"))
         patches.rebind(SWAP_TENSORS)  # See `swap_untracked`.
         patches.wrap(Parameter, "__new__", _make_parameter)
@@ -60,10 +63,7 @@ def unpatch_bypasses() -> None:
 @functools.cache
 def _exclude_from_compiler() -> None:
     """Exclude the `__torch_function__` and `__torch_dispatch__` of our subclasses from `torch.compile`."""
-    reason = (
-        "lookups in a table from gradquorum.torch.sparsify run outside the graph; to compile a single graph, call "
-        "gradquorum.torch.unsparsify(model) first"
-    )
+    reason = "a strict export or aot_compile needs plain tables; call gradquorum.torch.unsparsify(model) first"
     for kind, name in (
         (Watched, "__torch_function__"),
         (Watched, "__torch_dispatch__"),

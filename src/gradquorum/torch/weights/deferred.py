@@ -37,6 +37,7 @@ class DeferredUpdates:
         current: a plain tensor that shares the weight's memory after a flush, or None. It speeds up lookups while the
             model is being evaluated.
         full_access: describes the first operation since the last step that used the whole table, or is None.
+        is_compiled: whether compiled code has used the table. Making the table plain would then compile that again.
         reads: counts the reads since the last step.
         lockstep: keeps the table identical on all `DistributedDataParallel` ranks if only this rank flushes. It is None
             unless the other ranks may defer updates in the next step.
@@ -53,6 +54,7 @@ class DeferredUpdates:
         # Setting `full_access` makes the first step update all rows. This matters when resuming from a checkpoint: the
         # original run updated all rows in the step after the save, and the resumed run must round the same way.
         self.full_access: str | None = FIRST_STEP
+        self.is_compiled = False
         self.reads = ReadCounter()
         self.lockstep: Lockstep | None = None
         _instances.add(self)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any, Self, SupportsIndex, TypeGuard
 
@@ -295,9 +296,15 @@ def _is_dense_like(thing: object, grad: Tensor) -> bool:
     return type(thing) is Tensor and (thing.layout, thing.shape, thing.dtype) == (grad.layout, grad.shape, grad.dtype)
 
 
+def _give_out(grad: TableGradient, method: str) -> object:
+    if _compat.is_in_compiler() and method in STORAGES:  # The compiler reads no values.
+        return getattr(Tensor, method)(grad)
+    return give_out(grad.dense(), method)
+
+
 def _on_dense(name: str) -> Callable[..., object]:
     if name in ADDRESSES | STORAGES:
-        return lambda self: give_out(self.dense(), name)
+        return functools.partialmethod(_give_out, name)  # type: ignore[return-value]
     return lambda self, *args, **kwargs: getattr(self.dense(), name)(*args, **kwargs)
 
 

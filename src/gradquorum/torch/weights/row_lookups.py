@@ -29,7 +29,7 @@ from gradquorum.torch.weights.gradients import TableGradient
 from gradquorum.torch.weights.lookups import as_bags, check_bounds, has_one_id_per_bag, pool_rows
 
 
-def _lookup_of(weight: Any, ids: object, *, is_index: bool = False) -> _Lookup | None:
+def _lookup_of(weight: Any, ids: object, *, is_index: bool = False) -> Lookup | None:
     """Return a lookup with a copy of the ids, or None if it is unsupported.
 
     With `is_index`, negative ids count from the end, and ids on the CPU also select from a table on a GPU.
@@ -50,7 +50,7 @@ def _lookup_of(weight: Any, ids: object, *, is_index: bool = False) -> _Lookup |
         return None
     if is_index:
         ids.add_(ids < 0, alpha=weight.shape[0])
-    return _Lookup(kernels, ids)
+    return Lookup(kernels, ids)
 
 
 def _is_any_outside(ids: Tensor, weight: Tensor) -> bool:
@@ -147,38 +147,41 @@ def _embedding_bag(
         padding_idx %= weight.shape[0]
     lookup.padding_idx, lookup.is_sparse = padding_idx, sparse
     pool = _pool_on_gpu if lookup.kernels.is_gpu else _pool_on_cpu
-    return pool(weight, lookup, _Bags(offsets, factors, mode, include_last_offset, max_norm, norm_type))
+    return pool(weight, lookup, Bags(offsets, factors, mode, include_last_offset, max_norm, norm_type))
 
 
-class _Bags(NamedTuple):
+class Bags(NamedTuple):
     """The other arguments of `embedding_bag`. `factors` is short for `per_sample_weights`."""
 
     offsets: Tensor | None
     factors: Tensor | None
     mode: str
     include_last_offset: bool
-    max_norm: float | None
-    norm_type: float
+    max_norm: float | None = None
+    norm_type: float = 2.0
 
 
-def _pool_on_gpu(weight: Tensor, lookup: _Lookup, bags: _Bags) -> Tensor | None:
-    """Read a row for each id, and let PyTorch pool them."""
-    ids, padding_idx = lookup.ids, lookup.padding_idx
+def _pool_on_gpu(weight: Tensor, lookup: Lookup, bags: Bags) -> Tensor | None:
+    ids = lookup.ids
     if ids.ndim != (2 if bags.offsets is None else 1) or not 0 < ids.numel() <= weight.shape[0]:
         return None  # With more ids than the table has rows, PyTorch needs less memory.
     _limit_norms(weight, ids, bags.max_norm, bags.norm_type)
+    return pool_by_position(lambda ids: dataclasses.replace(lookup, ids=ids).of(weight), ids, bags, lookup.padding_idx)
+
+
+def pool_by_position(read: Callable[[Tensor], Tensor], ids: Tensor, bags: Bags, padding_idx: int | None) -> Tensor:
+    """Read a row for each id, and let PyTorch pool them. This depends on no tensor's values, so it can be traced."""
     if bags.offsets is None and bags.factors is None and padding_idx is None and bags.mode != "max":
-        rows = lookup.of(weight)  # The backward pass of these reductions needs no sort.
+        rows = read(ids)  # The backward pass of these reductions needs no sort.
         return rows.sum(1) if bags.mode == "sum" else rows.mean(1)
-    places = torch.arange(ids.numel(), device=ids.device).view(ids.shape)
+    places = torch.arange(ids.numel(), device=ids.device).view_as(ids)
+    wanted = ids.reshape(-1)
     if padding_idx is not None:  # All padding refers to one more row, at the end.
-        places.masked_fill_(ids == padding_idx, ids.numel())
-        lookup.ids = functional.pad(ids.view(-1), (0, 1), value=padding_idx)
-    else:
-        lookup.ids = ids.view(-1)
+        places = places.masked_fill(ids == padding_idx, ids.numel())
+        wanted = functional.pad(wanted, (0, 1), value=padding_idx)
     return functional.embedding_bag(
         places,
-        lookup.of(weight),
+        read(wanted),
         bags.offsets,
         mode=bags.mode,
         per_sample_weights=bags.factors,
@@ -187,7 +190,7 @@ def _pool_on_gpu(weight: Tensor, lookup: _Lookup, bags: _Bags) -> Tensor | None:
     )
 
 
-def _pool_on_cpu(weight: Tensor, lookup: _Lookup, bags: _Bags) -> Tensor | None:
+def _pool_on_cpu(weight: Tensor, lookup: Lookup, bags: Bags) -> Tensor | None:
     """Read a row for each distinct id, and pool them."""
     ids, padding_idx, mode = lookup.ids, lookup.padding_idx, bags.mode
     factors = None if bags.factors is None else bags.factors.reshape(-1)
@@ -237,8 +240,7 @@ def written_ids(weight: Tensor, index: object, value: object) -> Tensor | None:
 
 def _as_index(index: Any, weight: Tensor) -> object:
     """Convert an index that selects whole rows to a tensor of ids. Return any other index unchanged."""
-    if type(index) is tuple and len(index) == 2 and _is_everything(index[1]):
-        index = index[0]
+    index = without_columns(index)
     is_array = type(index) is np.ndarray and index.dtype in (np.int64, np.int32, np.bool_)
     if is_array or type(index) is int or (type(index) is list and all(type(one) is int for one in index)):
         index = torch.as_tensor(index, device="cpu")
@@ -247,8 +249,12 @@ def _as_index(index: Any, weight: Tensor) -> object:
     return index
 
 
-def _is_everything(index: object) -> bool:
-    return index is ... or (type(index) is slice and index == slice(None))
+def without_columns(index: object) -> object:
+    """Return the first part of an index like ``[ids, :]``. Return any other index unchanged."""
+    if type(index) is not tuple or len(index) != 2:
+        return index
+    rows, columns = index
+    return rows if columns is ... or (type(columns) is slice and columns == slice(None)) else index
 
 
 def _index_select(weight: Tensor, dim: int, index: Tensor, *, out: Tensor | None = None) -> Tensor | None:
@@ -269,7 +275,7 @@ LOOKUPS: dict[object, tuple[int, Callable[..., Tensor | None]]] = {
 
 
 @dataclasses.dataclass(slots=True)
-class _Lookup:
+class Lookup:
     """The ids of a lookup, of any shape, and the options for its gradient."""
 
     kernels: AbstractKernels
@@ -300,12 +306,39 @@ class _Lookup:
         strided: Tensor = weight.memory()[self.strided_like]  # Strides affect later results, such as a dropout mask.
         return strided.copy_(rows)
 
+    def gradient(self, grad: Tensor, shape: torch.Size) -> Tensor:
+        """Return the gradient of a table of this shape, given that of the rows."""
+        ids, rows = self.ids, grad
+        if grad.ndim != 2 or grad.layout is not torch.strided:
+            rows = grad.to_dense().reshape(ids.numel(), shape[1])
+        # Our kernels support neither double backward nor the batched gradients of `vmap`.
+        is_plain = not rows.requires_grad and _compat.has_storage(rows)
+        padding = None if self.padding_idx is None else self.padding_idx % shape[0]
+        # Autograd forgets that a sparse gradient is coalesced. On a GPU, the step could not find that out cheaply.
+        merges = is_plain and not self.is_merged and not (self.is_sparse and self.kernels.is_gpu)
+        if merges:
+            ids, rows = self.kernels.merge_rows(ids, rows, shape[0], padding)
+        else:
+            ids = ids.ravel()
+            if padding is not None:
+                kept = (ids != padding).nonzero().ravel()
+                ids, rows = ids.index_select(0, kept), rows.index_select(0, kept)
+        if self.is_sparse:
+            if not merges:  # The ids belong to the graph, and the user may modify the gradient.
+                ids = ids.clone()
+            if is_plain and not merges and not self.is_merged:  # Another table may get the same incoming gradient.
+                rows = rows.clone()
+            return as_sparse(ids, rows, shape, is_coalesced=merges or (is_plain and self.is_merged))
+        if is_plain:
+            return TableGradient.of(ids, rows, shape)
+        return rows.new_zeros(shape).index_add(0, ids, rows)
+
 
 class _Rows(torch.autograd.Function):
     """Looks up rows in a sparsified table. The gradient stores only those rows."""
 
     @staticmethod
-    def forward(ctx: Any, weight: Any, lookup: _Lookup) -> Tensor:
+    def forward(ctx: Any, weight: Any, lookup: Lookup) -> Tensor:
         ctx.saved = lookup, weight.shape
         ctx.set_materialize_grads(False)
         return lookup.read(weight)
@@ -316,31 +349,8 @@ class _Rows(torch.autograd.Function):
         lookup, shape = take_saved(ctx)
         if grad is None:  # The loss does not use these rows. Zeros would make an optimizer update the table.
             return None, None
-        ids, rows = lookup.ids, grad
-        if grad.ndim != 2 or grad.layout is not torch.strided:
-            rows = grad.to_dense().reshape(ids.numel(), shape[1])
-        # Our kernels support neither double backward nor the batched gradients of `vmap`.
-        is_plain = not rows.requires_grad and _compat.has_storage(rows)
-        padding = None if lookup.padding_idx is None else lookup.padding_idx % shape[0]
-        # Autograd forgets that a sparse gradient is coalesced. On a GPU, the step could not find that out cheaply.
-        merges = is_plain and not lookup.is_merged and not (lookup.is_sparse and lookup.kernels.is_gpu)
-        if merges:
-            ids, rows = lookup.kernels.merge_rows(ids, rows, shape[0], padding)
-        else:
-            ids = ids.ravel()
-            if padding is not None:
-                kept = (ids != padding).nonzero().ravel()
-                ids, rows = ids.index_select(0, kept), rows.index_select(0, kept)
-        if lookup.is_sparse:
-            if not merges:  # The ids belong to the graph, and the user may modify the gradient.
-                ids = ids.clone()
-            if is_plain and not merges and not lookup.is_merged:  # Another table may get the same incoming gradient.
-                rows = rows.clone()
-            return as_sparse(ids, rows, shape, is_coalesced=merges or (is_plain and lookup.is_merged)), None
-        if is_plain:
-            return TableGradient.of(ids, rows, shape), None
-        return rows.new_zeros(shape).index_add(0, ids, rows), None
+        return lookup.gradient(grad, shape), None
 
 
-_record_rows: Callable[[Tensor, _Lookup], Tensor] = super(torch.autograd.Function, _Rows).apply
+_record_rows: Callable[[Tensor, Lookup], Tensor] = super(torch.autograd.Function, _Rows).apply
 """`_Rows.apply` without its setup for `torch.func`. That is safe, because `torch.func` never reaches our lookups."""

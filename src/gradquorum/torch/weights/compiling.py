@@ -1,0 +1,152 @@
+"""Lets `torch.compile` take our tensor subclasses into its graphs.
+
+Dynamo traces them as plain tensors, so they never break a graph. Each finished graph then passes through this module on
+its way to the backend. If the graph only looks up a table's rows, `rewriting.py` keeps the table sparse. Any other
+table is brought up to date before each run of the graph.
+
+An exported or precompiled graph runs without this module, so Dynamo does not get our subclasses for those.
+"""
+
+from __future__ import annotations
+
+import functools
+import operator
+from collections.abc import Callable
+from typing import cast
+
+import torch
+from torch import Tensor
+from torch.fx import GraphModule, Node
+
+from gradquorum.torch import _compat
+from gradquorum.torch.kernels.choice import is_on_gpu
+from gradquorum.torch.patches import Function, Patches
+from gradquorum.torch.weights.gradients import TableGradient
+from gradquorum.torch.weights.rewriting import has_static_shape, try_rewrite
+from gradquorum.torch.weights.row_operators import link_to
+from gradquorum.torch.weights.watched import Watched, flush_for_full_access
+
+_LINKED = "gradquorum_link"
+"""A key in the metadata of an input that has become a link. Dynamo may pass one graph to the backend several times."""
+
+_has_exported = False
+
+
+@functools.cache
+def watch_compiler() -> None:
+    """Patch Dynamo, for the rest of the process."""
+    global _has_exported
+    if (places := _compat.dynamo_places()) is None:
+        _has_exported = _compat.has_compiled()
+    else:
+        if _compat.has_compiled():  # Guards would notice that a table has changed its class, but they are optional.
+            _compat.forget_compiled_code()
+        patches = Patches()
+        patches.wrap(*places.wrap_value, _wrap_value)
+        patches.wrap(*places.subclass_of, _subclass_of)
+        patches.wrap(*places.call_backend, _call_backend)
+    precede_exports(Patches(), _note_export)
+
+
+def _note_export() -> None:
+    global _has_exported
+    _has_exported = True
+
+
+def has_exported() -> bool:
+    """Return whether Dynamo has made a graph that needs plain tables."""
+    return _has_exported
+
+
+def precede_exports(patches: Patches, before: Callable[[], None]) -> None:
+    """Call `before` whenever Dynamo starts on a graph that needs plain tables."""
+
+    def start(original: Function, graph: object, /, *args: object, **kwargs: object) -> None:
+        original(graph, *args, **kwargs)
+        if not _compat.runs_through_us(graph):
+            before()
+
+    patches.wrap(*_compat.graph_constructor(), start)
+
+
+def _is_ours(kind: type) -> bool:
+    return kind is TableGradient or issubclass(kind, Watched)
+
+
+def _wrap_value(original: Function, builder: _compat.VariableBuilder, value: object) -> object:
+    if not _is_ours(type(value)) or not _compat.runs_through_us(builder.tx.output):
+        return original(builder, value)
+    with _compat.unguarded():
+        return builder.wrap_tensor(value)
+
+
+def _subclass_of(original: Function, value: object) -> object:
+    return None if _is_ours(type(value)) else original(value)
+
+
+def _call_backend(original: Function, output: object, graph: GraphModule, inputs: list[object]) -> object:
+    """Compile a graph, after rewriting the lookups of its tables."""
+    if not _compat.runs_through_us(output):
+        return original(output, graph, inputs)
+    inputs = list(inputs)
+    linked: list[int] = []
+    uses: dict[int, str] = {}
+    kept = []
+    for place, node in enumerate(graph.graph.find_nodes(op="placeholder")):
+        if isinstance(table := inputs[place], Watched):
+            link, keeper = link_to(table)
+            link = link.detach().requires_grad_()
+            if not node.meta.get(_LINKED) and (use := _why_whole(table, node, output) or try_rewrite(node, link)):
+                uses[place] = use
+            else:
+                node.meta[_LINKED] = True
+                inputs[place] = link
+                linked.append(place)
+                kept.append(keeper)  # A backend may run the graph on its example inputs.
+    constants = [operator.attrgetter(str(node.target))(graph) for node in graph.graph.find_nodes(op="get_attr")]
+    compiled = original(output, graph, inputs)
+    return _Runner(compiled, linked, uses, [one for one in constants if isinstance(one, Tensor)]).run
+
+
+def _why_whole(table: Watched, node: Node, output: object) -> str | None:
+    """Return why a graph needs all of a table, whatever it does with it, or None."""
+    if not table.requires_grad or table.find_kernels() is None or not has_static_shape(node):
+        return "a lookup"
+    if is_on_gpu(table) and _compat.uses_cuda_graphs(output):
+        return "a CUDA graph"
+    if any(_compat.is_transform(one.target) for one in node.graph.nodes):
+        return "a transform of torch.func"
+    return None
+
+
+class _Runner:
+    """Runs a compiled graph. It relies on no guard, because any input may have changed its class."""
+
+    def __init__(self, compiled: Function, linked: list[int], uses: dict[int, str], constants: list[Tensor]) -> None:
+        """`linked` has the places of the links among the inputs, and `uses` says what needs all of another table."""
+        self._compiled = compiled
+        self._linked = linked
+        self._uses = uses
+        self._constants = constants
+
+    def run(self, *inputs: object) -> object:
+        """Call the graph."""
+        prepared = list(inputs)
+        kept = []
+        for place in self._linked:
+            _note_compiled(inputs[place])
+            prepared[place], keeper = link_to(cast(Tensor, inputs[place]))
+            kept.append(keeper)
+        if any(map(_is_ours, set(map(type, (*prepared, *self._constants))))):
+            for place, one in enumerate((*prepared, *self._constants)):
+                if type(one) is TableGradient:
+                    one.expose_memory()
+                elif isinstance(one, Watched):
+                    _note_compiled(one)
+                    flush_for_full_access(one, f"{self._uses.get(place, 'an operation')} in compiled code")
+        return self._compiled(*prepared)
+
+
+def _note_compiled(table: object) -> None:
+    if (deferred := getattr(table, "deferred", None)) is not None:
+        deferred.is_compiled = True
