@@ -18,7 +18,15 @@ from benchmarks.harness import tuning
 UNMODIFIED, TUNED, OURS = "unmodified", "tuned", "ours"
 OTHER_SEED, LIMIT = "tuned, another seed", "limit"
 """The limit is tuned, but its tables get neither gradients nor updates."""
-_TUNED_FLAGS = {TUNED: ["--tuned"], OTHER_SEED: ["--tuned", "--seed=1"], LIMIT: ["--tuned", "--frozen"]}
+OURS_EAGER, SPARSE_ADAM = "ours, eager", "`SparseAdam`"
+_OUR_FLAGS = {OURS: [], OURS_EAGER: ["--eager"]}
+"""The variants that run under `gradquorum run`, and the flags that their program must accept."""
+_TUNED_FLAGS = {
+    TUNED: ["--tuned"],
+    OTHER_SEED: ["--tuned", "--seed=1"],
+    LIMIT: ["--tuned", "--frozen"],
+    SPARSE_ADAM: ["--tuned", "--sparse"],
+}
 """The variants that get the tuned environment, and the flags that their program must accept."""
 ROOT = Path(__file__).parents[2]
 SETTLE_SECONDS = 0.03
@@ -67,8 +75,8 @@ class Process:
 
 def command(variant: str, words: Sequence[str]) -> list[str]:
     """Return the interpreter's arguments for a variant."""
-    if variant == OURS:
-        return ["-m", "gradquorum", "run", *words]
+    if variant in _OUR_FLAGS:
+        return ["-m", "gradquorum", "run", *words, *_OUR_FLAGS[variant]]
     return [*words, *_TUNED_FLAGS.get(variant, [])]
 
 

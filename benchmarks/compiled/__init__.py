@@ -1,0 +1,1 @@
+"""Plain PyTorch programs whose models are compiled into one graph."""
