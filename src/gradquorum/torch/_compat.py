@@ -416,9 +416,11 @@ def is_checkpointing(target: object) -> bool:
     return target is _first("ops.higher_order.tag_activation_checkpoint")
 
 
-def is_transform(target: object) -> bool:
-    """Return whether a node's target belongs to `torch.func` or to forward-mode differentiation."""
-    return any(word in str(getattr(target, "__name__", "")) for word in ("_increment_nesting", "dual_level"))
+def transforms_entered_by(target: object) -> int:
+    """Return 1 if a node's target begins a transform or forward-mode differentiation, -1 if it ends one, or else 0."""
+    name = str(getattr(target, "__name__", ""))
+    begins = name.endswith(("_increment_nesting", "enter_dual_level"))
+    return begins - name.endswith(("_decrement_nesting", "exit_dual_level"))
 
 
 def forget_compiled_code() -> None:

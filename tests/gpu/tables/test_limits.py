@@ -100,9 +100,25 @@ def test_sparsified_table_that_moves_to_a_gpu_needs_no_triton(device, monkeypatc
     torch.testing.assert_close(values(model), values(deferring(device, "plain")[0]))
 
 
-def test_tables_of_a_program_that_compiles_stay_with_pytorch(device):
-    torch.compile(lambda x: x + 1, backend="eager")(torch.ones(1))
-    assert_left_to_pytorch(device, "enable", "torch.compile")
+@pytest.mark.parametrize("way", WAYS)
+def test_compiled_model_keeps_sparse_updates(device, way):
+    def program(way):
+        torch.compiler.reset()
+        model = new_model(device, padding_idx=1)
+        with optimizers_for(model, way) as optim:
+            model.compile(fullgraph=True, backend="aot_eager")
+            train(model, adamw(optim, model))
+        return values(model)
+
+    assert_like_pytorch(program, way, 3)
+
+
+def test_compiled_cuda_graph_gets_the_whole_table(device, monkeypatch):
+    monkeypatch.setattr("torch._inductor.config.triton.cudagraphs", True)
+    model = gqt.sparsify(new_model(device))
+    model.compile(fullgraph=True, backend="aot_eager")
+    train(model, adamw(gqt.optim, model))
+    assert "a CUDA graph" in str(gqt.explain()) and not is_deferring(model)
 
 
 @pytest.fixture

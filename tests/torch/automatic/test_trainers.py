@@ -21,7 +21,7 @@ NUM_STEPS = NUM_EPOCHS * len(IDS) // BATCH_SIZE
 
 
 def check_same_with_deferred_updates(program, folder, name):
-    torch.compiler.reset()  # After another test has compiled, `enable` would leave the tables alone.
+    torch.compiler.reset()
     torch.manual_seed(0)
     expected = program(folder / "plain")
     gqt.explain(clear=True)

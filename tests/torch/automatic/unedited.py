@@ -230,7 +230,7 @@ def wrap_and_train(wrap, run):
 
 
 for name, wrap in WRAPPERS.items():
-    program(functools.partial(wrap_and_train, wrap), name=f"{name}_first", is_declined=True)
+    program(functools.partial(wrap_and_train, wrap), name=f"{name}_first", is_declined=name != "compile")
     program(lambda run, wrap=wrap: (run.train(), wrap_and_train(wrap, run)), name=f"{name}_later")
 
 

@@ -528,10 +528,10 @@ def zero_redundancy_optimizer(run):
     run.train()
 
 
-@scenario(is_sparse=False)
+@scenario
 def compiled(run):
     run.start()
-    run.ddp = torch.compile(run.ddp, backend="eager")
+    run.ddp = torch.compile(run.ddp, backend="aot_eager")
     run.train()
     torch.compiler.reset()
 

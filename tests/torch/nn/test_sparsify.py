@@ -540,10 +540,10 @@ def test_whole_step_may_be_compiled():
 
 
 @pytest.mark.slow
-def test_fullgraph_compile_raises_an_error_that_names_sparsify():
+def test_strict_export_raises_an_error_that_names_sparsify():
     torch.compiler.reset()
     with pytest.raises(RuntimeError, match=r"(?i)sparsif"):
-        torch.compile(trained()[0], backend="eager", fullgraph=True)(IDS)
+        torch.export.export(trained()[0], (IDS,), strict=True)
 
 
 @pytest.mark.linux

@@ -71,7 +71,6 @@ def test_random_programs_train_like_separate_tables(way, repeats):
 
 
 def test_enable_gives_a_stack_sparse_updates():
-    torch.compiler.reset()  # `enable` leaves tables alone if an earlier test has compiled.
     for seed in range(12):
         program = Program(seed, min_rows=70_000)
         expected = program.train_separate()

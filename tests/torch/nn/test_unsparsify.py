@@ -62,8 +62,7 @@ def test_fullgraph_compile_and_strict_export_work_after_unsparsify():
     torch.compiler.reset()
     model, expected = trained()[0], trained(False)[0](IDS)
     compiled = torch.compile(model, backend="eager", fullgraph=True)
-    with pytest.raises(RuntimeError):
-        compiled(IDS)
+    torch.testing.assert_close(compiled(IDS), expected)
     gqt.unsparsify(model)
     torch.testing.assert_close(compiled(IDS), expected)
     torch.testing.assert_close(torch.export.export(model, (IDS,), strict=True).module()(IDS), expected)

@@ -42,7 +42,7 @@ def test_no_operation_sees_an_outdated_row(both, line):
 
 @pytest.mark.parametrize("line", programs.ON_STATE_DICT)
 def test_kept_state_dict_shows_no_outdated_row(both, line):
-    programs.torch.compiler.reset()  # After a compilation, a kept `state_dict` prevents deferring.
+    programs.torch.compiler.reset()
     both.do("run.best = model.state_dict()")
     both.train()
     assert both.is_deferring

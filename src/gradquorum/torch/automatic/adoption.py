@@ -17,7 +17,7 @@ from gradquorum.torch.kernels.choice import is_small_on_gpu, kernels_for
 from gradquorum.torch.patches import SWAP_TENSORS, Function, Patches
 from gradquorum.torch.report import IS_HELD, TableLog
 from gradquorum.torch.weights.bypasses import patch_bypasses
-from gradquorum.torch.weights.compiling import has_exported, precede_exports
+from gradquorum.torch.weights.compiling import needs_plain_tables, precede_exports
 from gradquorum.torch.weights.gradients import TableGradient
 from gradquorum.torch.weights.moments import state_to_save
 from gradquorum.torch.weights.self_check import passes_check
@@ -26,7 +26,7 @@ from gradquorum.torch.weights.state_dicts import swap_untracked
 from gradquorum.torch.weights.swapping import is_accumulator_kept, run_with_predecessors
 from gradquorum.torch.weights.watched import Attributes
 
-IS_EXPORTED = "the program uses a strict export or aot_compile"
+IS_PRECOMPILED = "the program has compiled code that needs plain tables, as from aot_compile"
 
 
 class AdoptedTables:
@@ -84,8 +84,8 @@ class AdoptedTables:
         """Sparsify a plain parameter that has a gradient, or return why that is not possible now."""
         if type(weight) is not nn.Parameter:
             return "it is a tensor, not an nn.Parameter"
-        if has_exported():
-            return IS_EXPORTED
+        if needs_plain_tables():
+            return IS_PRECOMPILED
         if taken := vars(weight).keys() & Attributes.__slots__:
             return f"it has an attribute {min(taken)}, and we need that name"
         with self._lock:

@@ -37,8 +37,8 @@ def call(
     def adopt(name: str, weight: Tensor) -> None:
         adopted.adopt(weight, TableLog(name))
 
-    # `init` and `setstate` create DDP's reducer, and a table that it has hooked cannot be released, not even for a
-    # compiler. So release all tables first. `Wrapping` can adopt them again once it has replaced the reducer with ours.
+    # `init` and `setstate` create DDP's reducer, and a table that it has hooked cannot be released, not even for an
+    # export. So release all tables first. `Wrapping` can adopt them again once it has replaced the reducer with ours.
     if method != "sync_final_model":
         for parameter in module.parameters():
             adopted.release(parameter)

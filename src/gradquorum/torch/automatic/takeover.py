@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
-from gradquorum.torch.automatic.adoption import IS_EXPORTED, AdoptedTables
+from gradquorum.torch.automatic.adoption import IS_PRECOMPILED, AdoptedTables
 from gradquorum.torch.automatic.claims import Claims
 from gradquorum.torch.automatic.matrices import Matrices
 from gradquorum.torch.automatic.tables import Entry, Tables
@@ -31,7 +31,7 @@ from gradquorum.torch.steps.kinds import STEPPERS
 from gradquorum.torch.steps.rows import SGDStepper, SparseAdamStepper
 from gradquorum.torch.steps.stepper import AbstractStepper, Group, why_not_on_gpu, with_groups
 from gradquorum.torch.tensors import for_numpy
-from gradquorum.torch.weights.compiling import has_exported
+from gradquorum.torch.weights.compiling import needs_plain_tables
 from gradquorum.torch.weights.gradients import has_rows
 from gradquorum.torch.weights.sparsified import HAS_PENALTY, SparsifiedWeight, why_dense
 
@@ -217,8 +217,8 @@ def _why_no_speedup(stepper: AbstractStepper, group: Group, weight: Tensor) -> s
 
 
 def _why_no_speedup_on_gpu(stepper: AbstractStepper, weight: Tensor) -> str | None:
-    if type(weight) is not SparsifiedWeight and has_exported():
-        return IS_EXPORTED
+    if type(weight) is not SparsifiedWeight and needs_plain_tables():
+        return IS_PRECOMPILED
     if type(stepper) is SGDStepper and weight.grad is not None and weight.grad.is_sparse:
         return "PyTorch's own sparse update is as fast on a GPU"
     return why_not_on_gpu(weight)

@@ -119,7 +119,7 @@ def unsparsify(model: M) -> M:
     """Undo `sparsify`: bring all rows up to date, restore plain parameters, and return the model.
 
     The parameters stay the same objects, with their gradients and hooks, so the optimizer keeps working. Call this
-    before ``torch.compile(fullgraph=True)`` or a strict `torch.export`.
+    before a strict `torch.export` or ``aot_compile``.
 
     A weight cannot become a plain parameter while TorchScript, `DistributedDataParallel` or a view holds it. In that
     case a warning names the weight, and its updates are no longer deferred.
@@ -186,7 +186,6 @@ def _convert(name: str, weight: Tensor, min_numel: int | None) -> None:
         cast(SparsifiedWeight, weight).policy.min_numel = min_numel
     else:
         _logger.warning(
-            "%s: sparsify skips this table, because it is in use; call sparsify before the model is wrapped, compiled "
-            "or run",
+            "%s: sparsify skips this table, because it is in use; call sparsify before the model is wrapped or run",
             name,
         )

@@ -29,33 +29,31 @@ from gradquorum.torch.weights.watched import Watched, flush_for_full_access
 _LINKED = "gradquorum_link"
 """A key in the metadata of an input that has become a link. Dynamo may pass one graph to the backend several times."""
 
-_has_exported = False
+_has_precompiled = False
 
 
 @functools.cache
 def watch_compiler() -> None:
     """Patch Dynamo, for the rest of the process."""
-    global _has_exported
     if (places := _compat.dynamo_places()) is None:
-        _has_exported = _compat.has_compiled()
-    else:
-        if _compat.has_compiled():  # Guards would notice that a table has changed its class, but they are optional.
-            _compat.forget_compiled_code()
-        patches = Patches()
-        patches.wrap(*places.wrap_value, _wrap_value)
-        patches.wrap(*places.subclass_of, _subclass_of)
-        patches.wrap(*places.call_backend, _call_backend)
-    precede_exports(Patches(), _note_export)
+        return
+    if _compat.has_compiled():  # Guards would notice that a table has changed its class, but they are optional.
+        _compat.forget_compiled_code()
+    patches = Patches()
+    patches.wrap(*places.wrap_value, _wrap_value)
+    patches.wrap(*places.subclass_of, _subclass_of)
+    patches.wrap(*places.call_backend, _call_backend)
+    precede_exports(patches, _note_precompiling)
 
 
-def _note_export() -> None:
-    global _has_exported
-    _has_exported = True
+def _note_precompiling() -> None:
+    global _has_precompiled
+    _has_precompiled |= not torch.compiler.is_exporting()  # An exported module calls ordinary operators.
 
 
-def has_exported() -> bool:
-    """Return whether Dynamo has made a graph that needs plain tables."""
-    return _has_exported
+def needs_plain_tables() -> bool:
+    """Return whether there may be compiled code that runs without this module, and reads a table's memory."""
+    return _has_precompiled or (_compat.has_compiled() and _compat.dynamo_places() is None)
 
 
 def precede_exports(patches: Patches, before: Callable[[], None]) -> None:
@@ -114,8 +112,6 @@ def _why_whole(table: Watched, node: Node, output: object) -> str | None:
         return "a lookup"
     if is_on_gpu(table) and _compat.uses_cuda_graphs(output):
         return "a CUDA graph"
-    if any(_compat.is_transform(one.target) for one in node.graph.nodes):
-        return "a transform of torch.func"
     return None
 
 

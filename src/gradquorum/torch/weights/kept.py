@@ -19,7 +19,7 @@ from torch import Tensor
 from gradquorum.torch import _compat
 from gradquorum.torch.weights.addresses import is_storage_kept
 from gradquorum.torch.weights.base import memory_of
-from gradquorum.torch.weights.compiling import has_exported
+from gradquorum.torch.weights.compiling import needs_plain_tables
 from gradquorum.torch.weights.deferred import DeferredUpdates, flush_if_private
 from gradquorum.torch.weights.state_dicts import Record, tracked
 from gradquorum.torch.weights.swapping import become
@@ -61,7 +61,7 @@ class KeptTensors:
 
 def _may_watch(memory: Tensor) -> bool:
     # A kept tensor may be the input of a precompiled graph, which does not support an `Alias`.
-    return not (_compat.is_shared(memory) or is_storage_kept(memory) or has_exported())
+    return not (_compat.is_shared(memory) or is_storage_kept(memory) or needs_plain_tables())
 
 
 def _try_watch(tensor: Tensor, record: Record, memory: Tensor) -> bool:

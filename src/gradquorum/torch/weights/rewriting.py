@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import functools
 import inspect
+import itertools
 import operator
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
-from torch.fx import GraphModule, Node, Proxy, map_arg
+from torch.fx import Graph, GraphModule, Node, Proxy, map_arg
 from torch.fx.proxy import GraphAppendingTracer
 from torch.nn import functional
 
@@ -42,6 +43,8 @@ def try_rewrite(table: Node, link: Tensor) -> str | None:
     inputs = list(_with_inner_inputs(table))
     uses = []
     for one in inputs:
+        if not _transformed(one.graph).isdisjoint(one.users):
+            return "a transform of torch.func"
         for node in one.users:
             if _inner_input(node, one) is not None:
                 continue
@@ -60,6 +63,12 @@ def try_rewrite(table: Node, link: Tensor) -> str | None:
         one.type = Tensor
         cast(GraphModule, one.graph.owning_module).recompile()
     return None
+
+
+def _transformed(graph: Graph) -> set[Node]:
+    """Return the nodes that run under a transform, such as `vmap`. Our operators support none."""
+    depths = itertools.accumulate(_compat.transforms_entered_by(node.target) for node in graph.nodes)
+    return {node for node, depth in zip(graph.nodes, depths, strict=True) if depth}
 
 
 def _with_inner_inputs(table: Node) -> Iterator[Node]:
@@ -118,22 +127,19 @@ def _are_ids(node: object, weight: Tensor) -> bool:
 
 def _look_up(weight: Tensor, given: dict[str, Any], link: Proxy, number: int) -> Tensor:
     """Add the nodes of a lookup. Each operation on a proxy adds one. `given` has the lookup's arguments."""
-    given = map_arg(given, link.tracer.proxy)
+    given = map_arg(given, link.tracer.proxy)  # type: ignore[arg-type]
     num_rows, width = weight.shape
     ids, padding_idx = given["input"], given.get("padding_idx")
     if padding_idx is not None:
         padding_idx %= num_rows
-
-    def read(ids: Tensor) -> Tensor:
-        options = padding_idx, bool(given.get("sparse")), number
-        return cast(Tensor, torch.ops.gradquorum.read_rows.default(link, ids, width, weight.dtype, *options))
-
     if given.get("is_index"):
-        return read(torch.where(ids < 0, ids + num_rows, ids))
+        ids = torch.where(ids < 0, ids + num_rows, ids)
+    options = padding_idx, bool(given.get("sparse")), number
+    rows: Tensor = torch.ops.gradquorum.read_rows.default(link, ids, width, weight.dtype, *options)
     if "mode" not in given:
-        return read(ids)
+        return rows
     bags = Bags(given["offsets"], given["per_sample_weights"], given["mode"], given["include_last_offset"])
-    return pool_by_position(read, ids, bags, padding_idx)
+    return pool_by_position(rows, ids, bags, padding_idx)
 
 
 def _with_empty_table(node: Node, table: Node, weight: Tensor, link: Proxy, number: int) -> Proxy:

@@ -11,6 +11,7 @@ with other tables' gradients, and programs rely on ours not doing that.
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypeGuard
 
@@ -166,27 +167,34 @@ def _pool_on_gpu(weight: Tensor, lookup: Lookup, bags: Bags) -> Tensor | None:
     if ids.ndim != (2 if bags.offsets is None else 1) or not 0 < ids.numel() <= weight.shape[0]:
         return None  # With more ids than the table has rows, PyTorch needs less memory.
     _limit_norms(weight, ids, bags.max_norm, bags.norm_type)
-    return pool_by_position(lambda ids: dataclasses.replace(lookup, ids=ids).of(weight), ids, bags, lookup.padding_idx)
+    return pool_by_position(lookup.of(weight), ids, bags, lookup.padding_idx)
 
 
-def pool_by_position(read: Callable[[Tensor], Tensor], ids: Tensor, bags: Bags, padding_idx: int | None) -> Tensor:
-    """Read a row for each id, and let PyTorch pool them. This depends on no tensor's values, so it can be traced."""
-    if bags.offsets is None and bags.factors is None and padding_idx is None and bags.mode != "max":
-        rows = read(ids)  # The backward pass of these reductions needs no sort.
-        return rows.sum(1) if bags.mode == "sum" else rows.mean(1)
-    places = torch.arange(ids.numel(), device=ids.device).view_as(ids)
-    wanted = ids.reshape(-1)
-    if padding_idx is not None:  # All padding refers to one more row, at the end.
-        places = places.masked_fill(ids == padding_idx, ids.numel())
-        wanted = functional.pad(wanted, (0, 1), value=padding_idx)
+def pool_by_position(rows: Tensor, ids: Tensor, bags: Bags, padding_idx: int | None) -> Tensor:
+    """Pool `rows`, which has a row for each id. This depends on no tensor's values, so it can be traced."""
+    if padding_idx is None:
+        return _pool(rows, ids, bags)
+    # PyTorch's own `padding_idx` would make the compiler specialize on the number of ids.
+    is_padding = (ids == padding_idx).unsqueeze(-1)
+    if bags.mode == "sum":
+        return _pool(rows.masked_fill(is_padding, 0), ids, bags)
+    sums = bags._replace(mode="sum")
+    counts = _pool(is_padding.logical_not().to(rows.dtype), ids, sums)
+    if bags.mode == "mean":
+        return _pool(rows.masked_fill(is_padding, 0), ids, sums) / counts.clamp(min=1)
+    return _pool(rows.masked_fill(is_padding, -math.inf), ids, bags).masked_fill(counts == 0, 0)
+
+
+def _pool(rows: Tensor, ids: Tensor, bags: Bags) -> Tensor:
+    if bags.offsets is None and bags.factors is None and bags.mode != "max":
+        return rows.sum(1) if bags.mode == "sum" else rows.mean(1)  # Their backward pass needs no sort.
     return functional.embedding_bag(
-        places,
-        read(wanted),
+        torch.arange(ids.numel(), device=ids.device).view_as(ids),
+        rows.flatten(0, -2),
         bags.offsets,
         mode=bags.mode,
         per_sample_weights=bags.factors,
         include_last_offset=bags.include_last_offset,
-        padding_idx=None if padding_idx is None else -1,
     )
 
 

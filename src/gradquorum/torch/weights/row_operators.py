@@ -92,7 +92,9 @@ def _set_aside(link: Tensor, ids: Tensor, grad: Tensor, padding_idx: int | None,
     return torch.zeros_like(link)
 
 
-def _save(ctx: _Context, inputs: tuple[Tensor, Tensor, int, torch.dtype, int | None, bool, int], output: Tensor) -> None:
+def _save(
+    ctx: _Context, inputs: tuple[Tensor, Tensor, int, torch.dtype, int | None, bool, int], output: Tensor
+) -> None:
     ctx.save_for_backward(*inputs[:2])
     ctx.options = inputs[4:]
 
@@ -100,7 +102,8 @@ def _save(ctx: _Context, inputs: tuple[Tensor, Tensor, int, torch.dtype, int | N
 def _backward(ctx: _Context, grad: Tensor) -> tuple[Tensor | None, ...]:
     # An operator would cut the graph of a second derivative, which only an eager backend can ask for.
     set_aside = _set_aside if grad.requires_grad and not _compat.is_simulated() else torch.ops.gradquorum.set_aside
-    return set_aside(*ctx.saved_tensors, grad, *ctx.options), *[None] * 6
+    link, ids = ctx.saved_tensors
+    return set_aside(link, ids, grad, *ctx.options), *[None] * 6
 
 
 # `number` differs between a graph's lookups. Otherwise the compiler would merge two equal calls of `set_aside`.

@@ -113,7 +113,6 @@ def test_updates_are_deferred_after_a_pool_whose_state_dict_is_kept(then):
         train(PlainLoop(plain[0], 2), *plain)
         return train(PlainLoop(model, 2), model, optimizer)
 
-    torch.compiler.reset()  # After a compilation, a kept `state_dict` prevents deferring.
     (model, optimizer), plain = make(), make(False)
     train(PlainLoop(plain[0], 2), *plain)
     with gqt.WorkerPool(model, 0, batches_per_step=2) as pool:
