@@ -49,6 +49,7 @@ class AdoptedTables:
         self._lasting: Patches | None = None
         """The patches for saving optimizer state and for backward passes. They stay until `enable` is undone."""
         patches.callback(self._close)
+        _instances.add(self)
 
     def _close(self) -> None:
         if self._lasting is not None:
@@ -73,7 +74,7 @@ class AdoptedTables:
         if passes_check():
             patch_bypasses()  # These patches wrap the compilers too. They are removed last, so they must come first.
         patches = Patches()
-        patches.wrap(nn.Module, _compat.CONVERT_METHOD, self._convert)
+        patches.wrap(nn.Module, _compat.CONVERT_METHOD, _convert)
         patches.intercept(SWAP_TENSORS, self._swap)
         for owner, name in _compat.script_compilers():
             patches.precede(owner, name, self._release_all)
@@ -151,17 +152,25 @@ class AdoptedTables:
             self._release_all()
         return swap_untracked(original, *args, **kwargs)
 
-    def _convert(self, original: Function, module: nn.Module, /, *args: object, **kwargs: object) -> object:
-        """Run a conversion such as `Module.to`, and release the tables that our kernels no longer support."""
-        result = original(module, *args, **kwargs)
-        if torch.compiler.is_compiling():
-            return result
+    def release_unsupported(self) -> None:
+        """Release the tables that our kernels no longer support."""
         with self._lock:
             weights = list(self._weights.values())
         for weight in weights:
             if is_small_on_gpu(weight) or kernels_for(weight) is None:
                 self.release(weight)
-        return result
+
+
+_instances = weakref.WeakSet[AdoptedTables]()
+
+
+def _convert(original: Function, module: nn.Module, /, *args: object, **kwargs: object) -> object:
+    """Run a conversion such as `Module.to`. Dynamo could not trace this patch if it were a method."""
+    result = original(module, *args, **kwargs)
+    if not torch.compiler.is_compiling():
+        for adopted in list(_instances):
+            adopted.release_unsupported()
+    return result
 
 
 def _make_permanent_patches() -> Patches:

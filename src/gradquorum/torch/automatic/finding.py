@@ -158,4 +158,4 @@ def _name_of(weight: Tensor, owners: dict[int, list[Owner]]) -> str:
     while parents := [owner for owner in owners.get(id(member), []) if id(owner[0]) not in path]:
         member, name = min(parents, key=lambda owner: (not isinstance(owner[0], EMBEDDINGS), owner[1]))
         path[id(member)] = name
-    return ".".join(reversed(path.values()))
+    return ".".join(reversed(path.values())).replace("_orig_mod.", "")  # `torch.compile` adds that level.

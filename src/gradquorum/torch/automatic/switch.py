@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import inspect
 import logging
+import sys
 import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
@@ -55,6 +56,7 @@ class _Switch:
         self._takeover: Takeover | None = None
         self._matrices: weakref.WeakKeyDictionary[Optimizer, Matrices] = weakref.WeakKeyDictionary()
         self._loading = new_rlock()
+        self._awaits_compiler = False
 
     def set(self, defers: bool | None) -> None:
         """Enable with the given `defer` argument, or disable if it is None."""
@@ -72,7 +74,7 @@ class _Switch:
         # program stores references to the originals. Until a table is sparsified, the wrappers just call the originals.
         self._patches.rebind(TO_DLPACK, SWAP_TENSORS)
         watch_cuda_graphs(self._patches)
-        _watch_compiler_once_imported()
+        self._watch_compiler()
         # A table is a plain parameter before its first step and after an evaluation, which is when programs save it.
         if _compat.SAVE_METHOD in vars(torch.nn.Module):
             self._patches.wrap(torch.nn.Module, _compat.SAVE_METHOD, functools.partial(save_and_track, track, LARGE))
@@ -87,6 +89,16 @@ class _Switch:
         for name, ours in methods.items():
             if name in vars(DistributedDataParallel):
                 self._patches.wrap(DistributedDataParallel, name, functools.partial(self._call_ddp, ours))
+
+    def _watch_compiler(self, _module: object = None) -> None:
+        """Patch Dynamo before its first graph. Importing it now would cost every program a second or more."""
+        if _compat.DYNAMO in sys.modules and self.defers is not None:
+            from gradquorum.torch.weights.compiling import watch_compiler
+
+            watch_compiler(self._patches)
+        elif not self._awaits_compiler:
+            self._awaits_compiler = True
+            when_imported({_compat.DYNAMO: self._watch_compiler})
 
     def _call_ddp(
         self, method: str, original: Function, ddp: DistributedDataParallel, /, *args: Any, **kwargs: Any
@@ -147,18 +159,6 @@ class _Switch:
                 self.set(None)
                 ledger.failure = str(error)
         return self._takeover
-
-
-@functools.cache
-def _watch_compiler_once_imported() -> None:
-    """Patch Dynamo before its first graph. Importing it now would cost every program a second or more."""
-
-    def watch(_: object) -> None:
-        from gradquorum.torch.weights.compiling import watch_compiler
-
-        watch_compiler()
-
-    when_imported({_compat.DYNAMO: watch})
 
 
 def _model_of(ddp: torch.nn.Module, /, module: object = None, *_: object, **__: object) -> torch.nn.Module | None:

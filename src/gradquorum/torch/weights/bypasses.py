@@ -38,8 +38,8 @@ def patch_bypasses() -> None:
     if _patches is not None:
         return
     _exclude_from_compiler()
-    watch_compiler()
     with Patches() as patches:
+        watch_compiler(patches)
         for owner, name in _compat.exporters():
             patches.wrap(owner, name, _export)
         for owner, name in _compat.script_compilers():

@@ -9,7 +9,6 @@ An exported or precompiled graph runs without this module, so Dynamo does not ge
 
 from __future__ import annotations
 
-import functools
 import operator
 from collections.abc import Callable
 from typing import cast
@@ -23,27 +22,36 @@ from gradquorum.torch.kernels.choice import is_on_gpu
 from gradquorum.torch.patches import Function, Patches
 from gradquorum.torch.weights.gradients import TableGradient
 from gradquorum.torch.weights.rewriting import has_static_shape, try_rewrite
-from gradquorum.torch.weights.row_operators import link_to
+from gradquorum.torch.weights.row_operators import link_to, register_operators
 from gradquorum.torch.weights.watched import Watched, flush_for_full_access
 
 _LINKED = "gradquorum_link"
 """A key in the metadata of an input that has become a link. Dynamo may pass one graph to the backend several times."""
 
 _has_precompiled = False
+_patches = Patches()
+_users: set[Patches] = set()
 
 
-@functools.cache
-def watch_compiler() -> None:
-    """Patch Dynamo, for the rest of the process."""
-    if (places := _compat.dynamo_places()) is None:
+def watch_compiler(user: Patches) -> None:
+    """Patch Dynamo, until the last `user` has closed."""
+    if user in _users or (places := _compat.dynamo_places()) is None:
         return
-    if _compat.has_compiled():  # Guards would notice that a table has changed its class, but they are optional.
-        _compat.forget_compiled_code()
-    patches = Patches()
-    patches.wrap(*places.wrap_value, _wrap_value)
-    patches.wrap(*places.subclass_of, _subclass_of)
-    patches.wrap(*places.call_backend, _call_backend)
-    precede_exports(patches, _note_precompiling)
+    if not _users:
+        if _compat.has_compiled():  # Guards would notice that a table has changed its class, but they are optional.
+            _compat.forget_compiled_code()
+        _patches.wrap(*places.wrap_value, _wrap_value)
+        _patches.wrap(*places.subclass_of, _subclass_of)
+        _patches.wrap(*places.call_backend, _call_backend)
+        precede_exports(_patches, _note_precompiling)
+    _users.add(user)
+    user.callback(_stop_watching, user)
+
+
+def _stop_watching(user: Patches) -> None:
+    _users.discard(user)
+    if not _users:
+        _patches.close()
 
 
 def _note_precompiling() -> None:
@@ -92,6 +100,7 @@ def _call_backend(original: Function, output: object, graph: GraphModule, inputs
     kept = []
     for place, node in enumerate(graph.graph.find_nodes(op="placeholder")):
         if isinstance(table := inputs[place], Watched):
+            register_operators()
             link, keeper = link_to(table)
             link = link.detach().requires_grad_()
             if not node.meta.get(_LINKED) and (use := _why_whole(table, node, output) or try_rewrite(node, link)):

@@ -106,22 +106,26 @@ def _backward(ctx: _Context, grad: Tensor) -> tuple[Tensor | None, ...]:
     return set_aside(link, ids, grad, *ctx.options), *[None] * 6
 
 
-# `number` differs between a graph's lookups. Otherwise the compiler would merge two equal calls of `set_aside`.
-_OPTIONS = "int? padding_idx, bool is_sparse, int number"
-_library = torch.library.Library("gradquorum", "FRAGMENT")
-for _schema, _function, _fake in (
-    (
-        f"read_rows(Tensor link, Tensor ids, int width, ScalarType dtype, {_OPTIONS}) -> Tensor",
-        _read_rows,
-        lambda link, ids, width, dtype, *_: ids.new_empty((*ids.shape, width), dtype=dtype),
-    ),
-    (
-        f"set_aside(Tensor link, Tensor ids, Tensor grad, {_OPTIONS}) -> Tensor",
-        _set_aside,
-        lambda link, *_: torch.empty_like(link),
-    ),
-):
-    _name = _library.define(_schema, tags=[torch.Tag.cudagraph_unsafe])
-    _library.impl(_name, torch.compiler.disable(_function), "CompositeExplicitAutograd")
-    torch.library.register_fake(f"gradquorum::{_name}", _fake, lib=_library)
-torch.library.register_autograd("gradquorum::read_rows", _backward, setup_context=_save, lib=_library)
+def _fake_rows(link: Tensor, ids: Tensor, width: int, dtype: torch.dtype, *_: object) -> Tensor:
+    return ids.new_empty((*ids.shape, width), dtype=dtype)
+
+
+def _fake_zero(link: Tensor, *_: object) -> Tensor:
+    return torch.empty_like(link)
+
+
+@functools.cache
+def register_operators() -> torch.library.Library:
+    """Define `torch.ops.gradquorum`. The cache keeps the library alive, and with it the operators."""
+    library = torch.library.Library("gradquorum", "FRAGMENT")
+    # `number` differs between a graph's lookups. Otherwise the compiler would merge two equal calls of `set_aside`.
+    options = "int? padding_idx, bool is_sparse, int number"
+    for schema, function, fake in (
+        (f"read_rows(Tensor link, Tensor ids, int width, ScalarType dtype, {options})", _read_rows, _fake_rows),
+        (f"set_aside(Tensor link, Tensor ids, Tensor grad, {options})", _set_aside, _fake_zero),
+    ):
+        name = library.define(f"{schema} -> Tensor", tags=[torch.Tag.cudagraph_unsafe])
+        library.impl(name, torch.compiler.disable(function), "CompositeExplicitAutograd")
+        torch.library.register_fake(f"gradquorum::{name}", fake, lib=library)
+    torch.library.register_autograd("gradquorum::read_rows", _backward, setup_context=_save, lib=library)
+    return library
