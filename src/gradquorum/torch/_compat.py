@@ -374,6 +374,8 @@ class DynamoPlaces(NamedTuple):
     subclass_of: tuple[object, str]
     """Returns the subclass whose `__torch_function__` Dynamo must trace, or None."""
     call_backend: tuple[object, str]
+    check_limit: tuple[object, str]
+    """Returns whether a function has been compiled too often."""
 
 
 class VariableBuilder(Protocol):
@@ -392,6 +394,7 @@ def dynamo_places() -> DynamoPlaces | None:
         (getattr(builder, "VariableBuilder", None), "_wrap"),
         (builder, "infer_subclass_type"),
         (graph_constructor()[0], "call_user_compiler"),
+        (_first("_dynamo.convert_frame"), "exceeds_recompile_limit"),
     )
     return places if all(hasattr(*place) for place in places) else None
 
@@ -409,6 +412,21 @@ def uses_cuda_graphs(graph: Any) -> bool:
     is_default = bool(_first("_inductor.config.triton.cudagraphs"))
     is_chosen: bool = getattr(backend, "config", {}).get("triton.cudagraphs", is_default)
     return is_chosen or getattr(backend, "compiler_name", "") == "cudagraphs"
+
+
+def dynamo_config() -> Any:
+    """Return the module with Dynamo's settings."""
+    return _function("_dynamo.config", "sparsify")
+
+
+def compiles_autograd() -> bool:
+    """Return whether Dynamo will also trace the backward pass."""
+    return bool(dynamo_config().compiled_autograd or _first("_dynamo.compiled_autograd.compiled_autograd_enabled"))
+
+
+def is_higher_order(target: object) -> bool:
+    """Return whether a node's target is an operator that takes a graph, like `torch.cond`."""
+    return isinstance(target, _function("_ops.HigherOrderOperator", "sparsify"))
 
 
 def is_checkpointing(target: object) -> bool:

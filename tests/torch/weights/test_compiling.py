@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import functools
 import gc
 import io
 import random
@@ -65,6 +66,9 @@ OTHER_USES = {
     "linear": lambda table, ids: functional.linear(table(ids), table.weight)[..., :DIM],
     "embedding": lambda table, ids: functional.embedding(ids, table.weight, max_norm=1.0),
     "getitem": lambda table, ids: table.weight[2:5] * table(ids).mean(),
+    "cond": lambda table, ids: torch.cond(
+        ids.sum() > 170, lambda ids: table(ids).sin(), lambda ids: table(ids), (ids,)
+    ),
     "a transform": lambda table, ids: torch.vmap(lambda row: table(row))(ids),
     "data": lambda table, ids: table.weight.data[:3].mul_(0.5).mean() * table(ids),
 }
@@ -251,6 +255,36 @@ def test_compiled_code_may_read_and_write_the_gradient():
 
     clip_values = torch.compile(lambda weight: weight.grad.clamp_(-0.01, 0.01), fullgraph=True, backend="aot_eager")
     compare(Model(), lambda *both: train(*both, backward=backward))
+
+
+def test_lookup_sees_an_earlier_write_through_a_state_dict():
+    def replace_and_look_up(state):
+        state["weight"].fill_(3)
+        return table(IDS)
+
+    table = gqt.sparsify(Model()).tables[0]
+    with torch.no_grad():
+        rows = torch.compile(replace_and_look_up, fullgraph=True, backend="aot_eager")(table.state_dict())
+    assert rows.unique().tolist() == [3]
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_compiled_autograd_gets_the_whole_table_in_one_graph():
+    model, plain = gqt.sparsify(Model()), Model()
+    compiler = torch.compile(backend="aot_eager", fullgraph=True)
+    with torch._dynamo.compiled_autograd._enable(compiler):
+        compiler(model)(IDS).backward()
+    plain(IDS).backward()
+    torch.testing.assert_close(model.weight.grad, plain.weight.grad)
+
+
+def test_takeovers_do_not_use_up_the_limit_on_recompilations():
+    with gqt.enable(quiet=True), torch._dynamo.config.patch(recompile_limit=2):
+        compiled = torch.compile(lambda table, ids: table(ids).sum(), fullgraph=True, backend="aot_eager")
+        for width in 8, 9:
+            table = nn.Embedding(ROWS, width)
+            train(functools.partial(compiled, table), optimizer := torch.optim.Adam(table.parameters()))
+            assert is_deferring(table.weight) and optimizer.state
 
 
 def test_second_derivative_works_with_an_eager_backend():

@@ -202,6 +202,8 @@ def enable(*, defer: bool = True, quiet: bool = False) -> AbstractContextManager
       elsewhere before calling `enable`, it can export out-of-date rows.
     * An export, TorchScript or `disable` can raise while another thread uses a table. A second thread can also
       get an error when it starts to train a table that is already sped up.
+    * Compiled code is compiled again after a table's first step. So warm up for two steps before you set the stance
+      ``"fail_on_recompile"``. Dynamo's ``recompile_limit`` counts double.
     * A strict export needs to turn a table back into a plain parameter. That fails while a profiler, or a hook
       on the table's `AccumulateGrad` node, holds a reference to the table.
     * If you call `disable` between the forward and the backward pass, `autograd.grad` and ``backward(inputs=...)`` do
