@@ -71,7 +71,10 @@ SIGNATURES = {
     "Parameters.lookup": "self, ids, *, timeout=None, missing='init'",
     "Parameters.export_rows": "self, name, since=None",
     "load_tables": "folder",
-    "WorkerPool": "group, num_workers, *, batches_per_step=None, seed=None, threads_per_worker=1, worker_options=None",
+    "WorkerPool": (
+        "group, num_workers, *, batches_per_step=None, seed=None, threads_per_worker=1, worker_options=None, "
+        "scratch_writes=False"
+    ),
     "WorkerPool.apply": "self, gradient_of, batches, *, weight=None, prefetch=False, timeout=None",
     "Parameters.update": "self, num_required, *, timeout=None",
     "Parameters.assign": "self, name, ids, rows",

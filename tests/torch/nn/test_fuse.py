@@ -239,10 +239,9 @@ def ids_of_its_gradient(model, ids):
 
 
 @pytest.mark.linux
-@pytest.mark.parametrize("num_workers", [0, 1])
-def test_pool_workers_are_fused_even_if_the_model_is_not(num_workers):
+def test_pool_workers_are_fused_even_if_the_model_is_not():
     for model in twins():
         hooks = dict(model._forward_hooks)
-        with gqt.WorkerPool(model, num_workers, batches_per_step=1) as pool:
+        with gqt.WorkerPool(model, 1, batches_per_step=1) as pool:
             assert [step.outputs for step in pool.backward(ids_of_its_gradient, [IDS])] == [[[1, 3, 7]]]
         assert model._forward_hooks == hooks

@@ -499,7 +499,7 @@ def test_bad_loss_or_batch_is_rejected_and_leaves_the_model_unchanged(pool_for, 
     with pytest.raises(gq.InvalidArgumentError, match=words):
         next(pool_for(model).backward(loss_of, [batch]))
     torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
-    assert model.scale.grad == 7 or (model.scale.grad is None and not pool_for.has_workers)
+    assert model.scale.grad == 7
 
 
 @pytest.mark.parametrize(

@@ -176,6 +176,15 @@ def attribute_of_a_parameter(model):
     ), lambda: model[2].bias.count
 
 
+def input_that_requires_grad(model):
+    def write(model, ids, loss):
+        kept["noise"] = torch.ones(4, dtype=torch.float64, requires_grad=True)
+        return (model(ids) * kept["noise"]).sum()
+
+    kept = {}
+    return write, lambda: kept["noise"].grad
+
+
 def late_freezing(model):
     return lambda model, ids, loss: model[2].bias.requires_grad_(bool(ids[0] < 40)).detach().sum(), lambda: None
 
@@ -216,6 +225,7 @@ WRITERS = [
     *(last_loss_in_a_dict, loss_of_each_id, vocabulary, cursor, count_of_hard_batches, moving_average),
     *(shuffled_and_popped_list, time_of_the_last_batch, list_in_a_hook, late_hook, late_layer, late_freezing),
     *(metric_outside, metric_on_the_model, spectral_norm, statistics_beside_a_count, statistics_of_a_teacher),
+    input_that_requires_grad,
     *(attribute_of_a_parameter, next_of_an_iterator, stack_of_losses_with_their_graphs),
 ]
 """Each prepares a model. It returns a function that writes and may add to the loss, and one that reads the result."""

@@ -17,18 +17,10 @@ import torch
 from gradquorum.core.errors import InvalidArgumentError
 
 
-class ForeignTensorError(InvalidArgumentError):
-    """Raised if pickling reaches a trainable tensor that is not part of the model.
-
-    `args[0]` is the tensor. The code that catches this error passes the tensor to `foreign_tensor`.
-    """
-
-
 def foreign_tensor(what: str, tensor: Any) -> InvalidArgumentError:
     """Return the user-facing error for a trainable tensor outside the model. `what` says where it was found."""
-    kind = "requires grad" if tensor.grad_fn is None else "has an autograd graph"
     return InvalidArgumentError(
-        f"{what}: a tensor of shape {list(tensor.shape)} {kind}, but a pool trains only the model's parameters. "
+        f"{what}: a tensor of shape {list(tensor.shape)} requires grad, but a pool trains only the model's parameters. "
         "Make it part of the model, for example with torch.nn.ModuleDict({'model': model, 'other': other}), "
         "or detach it. For a teacher, call it under torch.no_grad(), or call its requires_grad_(False)"
     )

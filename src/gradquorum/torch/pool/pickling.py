@@ -15,7 +15,6 @@ from gradquorum.pool.mirror.anatomy import SCALARS
 from gradquorum.pool.pickling import Reducer, copy_by_pickle, set_attributes
 from gradquorum.pool.unsent import Unsent
 from gradquorum.torch import _compat
-from gradquorum.torch.pool.captures import ForeignTensorError
 from gradquorum.torch.pool.compiled import load_script, reduce_compiled
 from gradquorum.torch.weights.copies import reduce_expired
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
@@ -81,9 +80,8 @@ def has_graph(thing: Any) -> bool:
 
 def as_state(thing: Any) -> Any:
     """Pickle a model's state, or what the loss function captures. Autograd graphs cannot span processes."""
-    if has_graph(thing):
-        message = f"a tensor of shape {list(thing.shape)} has an autograd graph. Detach it, or compute it in loss_of"
-        return Unsent, (message,)
+    if isinstance(thing, torch.Tensor) and thing.requires_grad:
+        return Unsent, (f"a tensor of shape {list(thing.shape)} requires grad. Detach it, or compute it in loss_of",)
     if type(thing) is weakref.ref:  # Recurrent layers hold weak references to their weights.
         return _reference, (thing(),)
     return as_input(thing)
@@ -97,7 +95,7 @@ def _reference(target: Any) -> Any:
 def as_input(thing: Any) -> Any:
     """Pickle a batch. Reject tensors that require a gradient."""
     if isinstance(thing, torch.Tensor) and thing.requires_grad:
-        raise ForeignTensorError(thing)
+        raise ValueError("a tensor requires grad, but a pool trains only the model's parameters, so detach it")
     if type(thing) is torch.Tensor:
         return by_value(thing)
     # Bypass a parametrized module's `__getstate__`, which raises. PyTorch generates the module's class at run time, so

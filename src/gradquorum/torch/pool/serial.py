@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 
 import torch
 from torch import Tensor
@@ -32,11 +32,8 @@ class SerialJob:
 
     def run(self, tasks: Sequence[Task], batches: Sequence[object]) -> Generator[BatchResult]:
         """Yield each batch's result. The last one holds the sum of the gradients that the link has not taken."""
-        parameters = self._model.parameters.values()
-        for parameter in parameters:
-            parameter.grad = None
         sums: dict[str, Tensor] = {}
-        with torch.inference_mode(False), _without_hooks(parameters), self._link.together(batches):
+        with torch.inference_mode(False), _set_aside(self._model.parameters.values()), self._link.together(batches):
             for task, batch in zip(tasks, batches, strict=True):
                 is_last = task is tasks[-1]
                 with seeding(task.seed, self._generators):
@@ -68,13 +65,23 @@ def add_gradients(sums: dict[str, Tensor], gradients: Mapping[str, Tensor]) -> N
 
 
 @contextlib.contextmanager
-def _without_hooks(parameters: Iterable[Tensor]) -> Iterator[None]:
-    """Remove the parameters' hooks for a while, because they must see only the step's whole gradient."""
+def _set_aside(parameters: Collection[Tensor]) -> Iterator[None]:
+    """Clear the gradients unless the step fails. Suspend the hooks, which must see only the step's whole gradient."""
+    gradients = [one.grad for one in parameters]
     hooks = [(some, some.copy()) for one in parameters for some in _compat.gradient_hooks(one) if some]
     try:
+        _assign(parameters, [None] * len(parameters))
         for some, _ in hooks:
             some.clear()
         yield
+    except BaseException:
+        _assign(parameters, gradients)
+        raise
     finally:
         for some, saved in hooks:
             some.update(saved)
+
+
+def _assign(parameters: Iterable[Tensor], gradients: Iterable[Tensor | None]) -> None:
+    for parameter, gradient in zip(parameters, gradients, strict=True):
+        parameter.grad = gradient
