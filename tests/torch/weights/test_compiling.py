@@ -306,7 +306,9 @@ def test_two_models_share_one_graph_and_two_threads_keep_their_gradients_apart()
     compiled = torch.compile(Model.forward, fullgraph=True, backend=counter)
     models = [gqt.sparsify(Model()) for _ in range(2)]
     models[1].weight.data.mul_(2)
-    gradient(models[0], IDS)
+    for model in models:
+        gradient(model, IDS)
+    assert counter.frame_count == 1  # Another thread may have other settings of PyTorch, and so need its own graph.
     # All threads set their rows aside before any hands them to autograd.
     barrier = threading.Barrier(4, timeout=60)
     backward = row_operators._Link.backward
@@ -320,7 +322,6 @@ def test_two_models_share_one_graph_and_two_threads_keep_their_gradients_apart()
     for index in range(4):
         model = models[index // 2]
         torch.testing.assert_close(results[index], torch.autograd.grad(model(IDS + index), model.weight)[0])
-    assert counter.frame_count == 1
 
 
 def test_unused_and_failed_gradients_and_the_table_are_freed():
