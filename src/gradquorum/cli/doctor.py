@@ -135,15 +135,12 @@ def _check_gpu() -> str:
     import triton
 
     from gradquorum.core.gpu.self_check import find_fault
-    from gradquorum.torch.kernels.choice import find_gpu_fault
 
     device = gpu.current_device()
-    if fault := find_fault(device):
+    if fault := find_fault(device, with_tables=True):
         raise RuntimeError(fault)
     if _merge(gq.engine_name, device="cuda") != _merge(gq.engine_name):
         raise RuntimeError(f"{device} gives a different result than the host")
-    if fault := find_gpu_fault(device):
-        raise RuntimeError(fault.partition("\n")[0])
     name = "Triton's interpreter" if gpu.is_simulated else torch.cuda.get_device_name(device)
     return f"{name}, Triton {triton.__version__}; self-check passed"
 

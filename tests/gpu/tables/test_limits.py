@@ -11,8 +11,8 @@ import torch.distributed as dist
 from torch import nn
 
 import gradquorum.torch as gqt
-from gradquorum.core.gpu import tables
-from gradquorum.torch.kernels import choice
+from gradquorum.core.gpu import self_check, tables
+from gradquorum.torch.kernels import choice, gpu_limits, sizes
 from tests.gpu.support import host_waits
 from tests.gpu.tables.training import (
     ROWS,
@@ -57,7 +57,7 @@ def assert_left_to_pytorch(device, way, reason, **options):
 
 @pytest.mark.parametrize("way", WAYS)
 def test_small_table_stays_with_pytorch_and_starts_no_check(device, way, monkeypatch):
-    monkeypatch.setattr(choice, "SMALL_GPU_TABLE", 10_000)
+    monkeypatch.setattr(sizes, "SMALL_GPU_TABLE", 10_000)
     monkeypatch.setattr(choice, "_warn_of_gpu_fault", None)
     assert_left_to_pytorch(device, way, "too small")
 
@@ -74,7 +74,7 @@ def test_tables_stay_with_pytorch_without_the_environment_variable(device, way, 
 
 
 def test_model_without_a_large_table_waits_for_the_gpu_only_in_its_first_step(device, monkeypatch):
-    monkeypatch.setattr(choice, "SMALL_GPU_TABLE", 10_000)
+    monkeypatch.setattr(sizes, "SMALL_GPU_TABLE", 10_000)
     model = new_model(device)
     nn.init.zeros_(model[3].weight)  # The other gradients are then zero.
     with gqt.enable(quiet=True):
@@ -160,8 +160,9 @@ def test_failed_self_check_warns_once_and_leaves_tables_to_pytorch(
     device, way, fault, cause, monkeypatch, caplog, request
 ):
     monkeypatch.setattr(tables, "update_rows", fault)
-    choice._warn_of_gpu_fault.cache_clear()
-    request.addfinalizer(choice._warn_of_gpu_fault.cache_clear)
+    for cached in self_check.find_fault, gpu_limits._warn_of_gpu_fault:
+        cached.cache_clear()
+        request.addfinalizer(cached.cache_clear)
     assert_left_to_pytorch(device, way, cause)
     [warning] = caplog.messages
     assert cause in warning
@@ -169,7 +170,7 @@ def test_failed_self_check_warns_once_and_leaves_tables_to_pytorch(
 
 def test_sparsified_table_that_moves_to_a_gpu_where_it_is_small_stays_with_pytorch(device, monkeypatch):
     model = gqt.sparsify(new_model(device))
-    monkeypatch.setattr(choice, "SMALL_GPU_TABLE", 10_000)
+    monkeypatch.setattr(sizes, "SMALL_GPU_TABLE", 10_000)
     train(model, adamw(gqt.optim, model), range(3))
     assert "too small" in report().reason and type(model[0].weight.grad) is torch.Tensor
     torch.testing.assert_close(values(model), values(deferring(device, "plain")[0]))
@@ -194,7 +195,7 @@ def test_first_cuda_graph_makes_the_table_and_its_gradient_plain(device, method)
 def test_captured_lookup_sees_every_update(device, way, captures_first):
     def program(way):
         model, ids, graph = new_model(device), torch.arange(ROWS, device=device), torch.cuda.CUDAGraph()
-        choice._uses_graphs = False
+        gpu_limits._uses_graphs = False
         with optimizers_for(model, way) as optim:
             optimizer = adamw(optim, model)
             train(model, optimizer, range(0 if captures_first else 3))
@@ -213,7 +214,7 @@ def test_captured_lookup_sees_every_update(device, way, captures_first):
 def test_captured_step_trains(device, way):
     def program(way):
         model, stream, graph = new_model(device), torch.cuda.Stream(), torch.cuda.CUDAGraph()
-        ids, choice._uses_graphs = batch(0, model), False
+        ids, gpu_limits._uses_graphs = batch(0, model), False
         with optimizers_for(model, way) as optim:
             optimizer = optim.SGD(model.parameters(), 0.1)
             stream.wait_stream(torch.cuda.current_stream())

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from gradquorum.core.engine.dense_adam import AdamStep
+from gradquorum.core.engine.dense_adam import AdamStep, Backlog
 from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.core.gpu import table_kernels as kernels
 from gradquorum.core.gpu.launch import Constant, Grid, num_tiles
@@ -71,6 +71,18 @@ def catch_up(
     grid, constants = _tiling(n, width)
     arguments = *table, backlog.last, backlog.plans, backlog.num_steps, num_rows, ids, n, new_last, gradient, None
     kernels.adam_rows(table[0].device, grid, *arguments, *map(float, step), PLAN=backlog.plans.shape[1], **constants)
+
+
+def defer(
+    step: AdamStep, table: Sequence[Tensor], backlog: DeviceBacklog, planned: Backlog, ids: Tensor, gradient: Tensor
+) -> None:
+    """Apply a step to some rows, and defer it for the others. The host has already added it to `planned`."""
+    num_steps = planned.num_steps
+    plans = torch.from_numpy(planned.plans[:num_steps].astype(f"f{gradient.itemsize}"))
+    catch_up(table, backlog, ids, num_steps, step, gradient)
+    # CUDA has read pageable memory when this call returns.
+    backlog.plans[:num_steps].copy_(plans, non_blocking=True)
+    backlog.num_steps = num_steps
 
 
 def step_adam(step: AdamStep, table: Sequence[Tensor], ids: Tensor | None, gradient: Tensor) -> None:

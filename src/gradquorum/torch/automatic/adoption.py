@@ -13,7 +13,8 @@ from torch.optim import Optimizer
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.launcher import notes
 from gradquorum.torch import _compat
-from gradquorum.torch.kernels.choice import is_small_on_gpu, kernels_for
+from gradquorum.torch.kernels.choice import kernels_for
+from gradquorum.torch.kernels.sizes import is_small_on_gpu
 from gradquorum.torch.patches import SWAP_TENSORS, Function, Patches
 from gradquorum.torch.report import IS_HELD, TableLog
 from gradquorum.torch.weights.bypasses import patch_bypasses

@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 
 from gradquorum.core.system.heap import live_instances
 from gradquorum.torch import _compat
-from gradquorum.torch.kernels.choice import is_small_on_gpu
+from gradquorum.torch.kernels.sizes import is_small_on_gpu
 from gradquorum.torch.modules import EMBEDDINGS
 from gradquorum.torch.nn.sparsify import is_small
 from gradquorum.torch.steps.arrays import is_layer_on_gpu

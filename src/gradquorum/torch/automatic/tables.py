@@ -12,7 +12,8 @@ from torch.optim import Optimizer
 
 from gradquorum.torch.automatic.finding import TableFinder
 from gradquorum.torch.automatic.matrices import Place
-from gradquorum.torch.kernels.choice import is_on_gpu, is_small_on_gpu
+from gradquorum.torch.kernels.devices import is_on_gpu
+from gradquorum.torch.kernels.sizes import is_small_on_gpu
 from gradquorum.torch.report import TableLog
 from gradquorum.torch.steps.arrays import is_supported
 from gradquorum.torch.steps.stepper import Group

@@ -21,7 +21,7 @@ from gradquorum.torch.automatic.claims import Claims
 from gradquorum.torch.automatic.matrices import Matrices
 from gradquorum.torch.automatic.tables import Entry, Tables
 from gradquorum.torch.ddp.agreement import needs_pytorchs_update
-from gradquorum.torch.kernels.choice import is_on_gpu
+from gradquorum.torch.kernels.devices import is_on_gpu
 from gradquorum.torch.nn.sparsify import is_small
 from gradquorum.torch.patches import Function, Patches
 from gradquorum.torch.report import TOUCHES_MOST, Streak

@@ -94,15 +94,10 @@ class GpuDeferredTable(AbstractDeferredTable):
     def step(self, step: AdamStep, ids: Tensor, values: Tensor) -> bool:
         """Take one step of `step_deferred`."""
         backlog, planned, element = self.backlog, self._planned, self._one_element
-        num_steps = backlog.num_steps + 1
         is_planned = get_engine().defer_adam(step, element, planned, _NO_IDS, element.weight[:0], 1)
-        if not is_planned or planned.num_steps != num_steps:  # The host is ahead if a launch has raised.
+        if not is_planned or planned.num_steps != backlog.num_steps + 1:  # The host is ahead if a launch has raised.
             return False
-        plans = torch.from_numpy(planned.plans[:num_steps].astype(element.weight.dtype))
-        tables.catch_up(self._tensors, backlog, ids, num_steps, step, values)
-        # CUDA has read pageable memory when this call returns.
-        backlog.plans[:num_steps].copy_(plans, non_blocking=True)
-        backlog.num_steps = num_steps
+        tables.defer(step, self._tensors, backlog, planned, ids, values)
         return True
 
     def flush(self) -> None:

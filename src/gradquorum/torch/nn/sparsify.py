@@ -10,7 +10,9 @@ from torch import Tensor, nn
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_count
-from gradquorum.torch.kernels.choice import is_on_gpu, is_small_on_gpu, why_no_gpu_kernels
+from gradquorum.torch.kernels.devices import is_on_gpu
+from gradquorum.torch.kernels.gpu_limits import why_no_gpu_kernels
+from gradquorum.torch.kernels.sizes import is_small_on_gpu
 from gradquorum.torch.modules import survey
 from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.cuda_graphs import watch_cuda_graphs_from_now_on

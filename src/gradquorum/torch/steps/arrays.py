@@ -14,7 +14,8 @@ from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.frameworks import with_memory
 from gradquorum.tables.keyed import KeyedTable
-from gradquorum.torch.kernels.choice import is_on_gpu, kernels_for, kernels_on
+from gradquorum.torch.kernels.choice import kernels_for, kernels_on
+from gradquorum.torch.kernels.devices import is_on_gpu
 from gradquorum.torch.tensors import DTYPES, for_numpy
 from gradquorum.torch.weights.gradients import KeyedGradient, TableGradient, has_rows
 from gradquorum.torch.weights.keyed import USE_OUR_CHECKPOINTS, KeyedWeight

@@ -17,7 +17,7 @@ from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables import optimizers
 from gradquorum.torch import _compat
-from gradquorum.torch.kernels.choice import is_on_gpu
+from gradquorum.torch.kernels.devices import is_on_gpu
 from gradquorum.torch.steps.arrays import FusedStep, KeyedStep, is_supported
 from gradquorum.torch.steps.stepper import AbstractStepper, Action, Group
 from gradquorum.torch.weights.gradients import has_rows

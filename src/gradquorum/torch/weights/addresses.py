@@ -13,7 +13,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor, UntypedStorage, nn
 
-from gradquorum.torch.kernels.choice import is_large_matrix
+from gradquorum.torch.kernels.sizes import is_large_matrix
 from gradquorum.torch.patches import Patches
 
 ADDRESSES = frozenset(name for name in ("data_ptr", "const_data_ptr") if hasattr(Tensor, name))

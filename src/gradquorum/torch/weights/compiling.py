@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.fx import GraphModule, Node
 
 from gradquorum.torch import _compat
-from gradquorum.torch.kernels.choice import is_on_gpu
+from gradquorum.torch.kernels.devices import is_on_gpu
 from gradquorum.torch.patches import Function, Patches
 from gradquorum.torch.weights.base import memory_of
 from gradquorum.torch.weights.gradients import TableGradient

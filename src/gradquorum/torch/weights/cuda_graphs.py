@@ -9,7 +9,8 @@ import functools
 
 import torch
 
-from gradquorum.torch.kernels.choice import is_on_gpu, note_cuda_graph
+from gradquorum.torch.kernels.devices import is_on_gpu
+from gradquorum.torch.kernels.gpu_limits import note_cuda_graph
 from gradquorum.torch.patches import Patches
 
 

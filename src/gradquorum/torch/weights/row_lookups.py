@@ -23,7 +23,7 @@ from torch.nn import functional
 from gradquorum.core.engine import get_engine
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
-from gradquorum.torch.kernels.choice import is_on_gpu
+from gradquorum.torch.kernels.devices import is_on_gpu
 from gradquorum.torch.kernels.interface import AbstractKernels
 from gradquorum.torch.tensors import as_sparse, not_compiled, take_saved
 from gradquorum.torch.weights.gradients import TableGradient

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from gradquorum.core.system.heap import live_instances
 from gradquorum.torch import _compat
-from gradquorum.torch.kernels.choice import is_large_matrix
+from gradquorum.torch.kernels.sizes import is_large_matrix
 from gradquorum.torch.patches import SWAP_TENSORS, Function, Patches
 from gradquorum.torch.weights.base import memory_of
 
