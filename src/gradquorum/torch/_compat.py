@@ -459,6 +459,8 @@ OPTIMIZER_LOAD_HOOKS = "_optimizer_load_state_dict_pre_hooks", "_optimizer_load_
 """The attributes that hold an optimizer's pre-hooks and post-hooks for `load_state_dict`."""
 OPTIMIZER_SAVE_HOOKS = "_optimizer_state_dict_post_hooks"
 """The attribute that holds an optimizer's post-hooks for `state_dict`."""
+FOREACH_TYPES: list[type] = _first("utils._foreach_utils._foreach_supported_types") or []
+"""The classes whose tensors PyTorch clips in one call. Without it, a table makes PyTorch clip each gradient alone."""
 
 
 # DistributedDataParallel. If any of these names is missing, DDP all-reduces whole tables as usual.
