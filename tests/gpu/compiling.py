@@ -28,7 +28,9 @@ def recorded_launches():
     """Yield a list that gets the module, name and variant of each distinct launch."""
     launches = []
 
-    def recording(kernel, device, grid, *arguments, **constants):
+    def recording(kernel, device, grid, **named):
+        constants = dict(named)
+        arguments = [constants.pop(name, None) for name in kernel.arguments]
         kinds = tuple(
             (one.dtype, not one.data_ptr() % launch.ALIGNMENT) if hasattr(one, "dtype") else type(one)
             for one in arguments
@@ -37,7 +39,7 @@ def recorded_launches():
         record = function.__module__, function.__name__, launch.Variant(kinds, tuple(constants.items()))
         if record not in launches:
             launches.append(record)
-        call(kernel, device, grid, *arguments, **constants)
+        call(kernel, device, grid, **named)
 
     call = launch.Kernel.__call__
     with pytest.MonkeyPatch.context() as patch:

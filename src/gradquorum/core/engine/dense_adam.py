@@ -22,12 +22,12 @@ from gradquorum.core.dtypes import flushing_subnormals
 
 Floats = NDArray[np.floating]
 
-_KEEP, _DECAY1, _DECAY2, _CENTER, _SIZE, _ERROR, _TERMS = range(7)
+KEEP, DECAY1, DECAY2, CENTER, SIZE, ERROR, TERMS = range(7)
 """The columns of a plan. The first three are the factors by which the weight and its two moments have decayed.
 
-`_CENTER` is the effective eps around which the series is expanded. `_SIZE` is a lower bound on the size of the row's
-update, and `_ERROR` is an upper bound on the series' error, so ``error / size`` bounds the relative error. The
-coefficients start at `_TERMS`. `Plan` in ``tasks.hpp`` has the same layout.
+`CENTER` is the effective eps around which the series is expanded. `SIZE` is a lower bound on the size of the row's
+update, and `ERROR` is an upper bound on the series' error, so ``error / size`` bounds the relative error. The
+coefficients start at `TERMS`. `Plan` in ``tasks.hpp`` has the same layout.
 """
 _NUM_TERMS = {4: 8, 8: 16}
 """The number of terms in a plan's series, by the item size of the table's dtype."""
@@ -79,7 +79,7 @@ class Backlog(NamedTuple):
     @classmethod
     def empty(cls, weight: Floats, capacity: int) -> Backlog:
         """Return an empty backlog that can hold `capacity` steps."""
-        return cls(np.zeros(len(weight) + 1, np.int32), np.zeros((capacity, _TERMS + _NUM_TERMS[weight.itemsize])))
+        return cls(np.zeros(len(weight) + 1, np.int32), np.zeros((capacity, TERMS + _NUM_TERMS[weight.itemsize])))
 
     @property
     def num_steps(self) -> int:
@@ -89,7 +89,7 @@ class Backlog(NamedTuple):
     @property
     def flushes(self) -> bool:
         """Whether subnormal numbers count as zero in these steps, which all agree on that."""
-        return bool(self.num_steps and self.plans[0, _CENTER] > _CENTER_PER_EPS * _FLUSHING_EPS)
+        return bool(self.num_steps and self.plans[0, CENTER] > _CENTER_PER_EPS * _FLUSHING_EPS)
 
 
 DeferTask = tuple[AdamStep, AdamTable, Backlog, NDArray[np.int64], Floats]
@@ -135,16 +135,16 @@ def _current(table: AdamTable, backlog: Backlog, ids: NDArray[np.int64]) -> Adam
     weight, mean, square = (array[behind] for array in result)
     exact = backlog.plans[backlog.last[ids[behind]]].T[:, :, None]
     plan = exact.astype(weight.dtype)
-    inverse = 1 / (np.sqrt(square) + plan[_CENTER])
-    u = plan[_CENTER] * inverse
+    inverse = 1 / (np.sqrt(square) + plan[CENTER])
+    u = plan[CENTER] * inverse
     even, odd = plan[-2:]
-    for k in range(len(plan) - 3, _TERMS, -2):
+    for k in range(len(plan) - 3, TERMS, -2):
         even = even * (u * u) + plan[k - 1]
         odd = odd * (u * u) + plan[k]
-    result.weight[behind] = weight * plan[_KEEP] - mean * inverse * (even + odd * u)
+    result.weight[behind] = weight * plan[KEEP] - mean * inverse * (even + odd * u)
     # `mean - mean` turns an infinite first moment into NaN, as a regular step does.
-    result.mean[behind] = _flushed(mean * plan[_DECAY1] + (mean - mean), exact[_CENTER])
-    result.square[behind] = _flushed(square * plan[_DECAY2], exact[_CENTER])
+    result.mean[behind] = _flushed(mean * plan[DECAY1] + (mean - mean), exact[CENTER])
+    result.square[behind] = _flushed(square * plan[DECAY2], exact[CENTER])
     return result
 
 
@@ -171,7 +171,7 @@ def defer(step: AdamStep, table: AdamTable, backlog: Backlog, ids: NDArray[np.in
         return False
     plans = backlog.plans[: now + 1].copy()
     plans[now] = 0
-    plans[now, :_SIZE] = 1, 1, 1, _CENTER_PER_EPS * step.eps
+    plans[now, :SIZE] = 1, 1, 1, _CENTER_PER_EPS * step.eps
     if not _extend(plans.T, step, table.weight.dtype):
         return False
     flush_deferred_rows(table, backlog, ids)
@@ -186,7 +186,7 @@ def _extend(columns: NDArray[np.float64], step: AdamStep, dtype: np.dtype[np.flo
     keep, decay1, decay2, center, size, error, *terms = columns
     # A regular step rounds these factors to the dtype, so a deferred step must round them too.
     keep *= dtype.type(step.keep)
-    columns[_SIZE:] *= dtype.type(step.keep)
+    columns[SIZE:] *= dtype.type(step.keep)
     decay2 *= dtype.type(step.beta2)
     decay1 *= step.beta1
     decay1[decay1 < _TINY] = 0

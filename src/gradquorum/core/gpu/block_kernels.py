@@ -87,6 +87,7 @@ def add_dense(
     tl.store(out + element, narrow(total, out.dtype.element_ty), exists)
 
 
-def in_units(size: int) -> tuple[int, int]:
-    """Return `num_units` and `UNIT` for a number of elements."""
-    return (size, 1) if size % 8 else (size // 8, 8)
+def in_units(size: int) -> dict[str, int]:
+    """Return the kernels' arguments for a number of elements."""
+    unit = 1 if size % 8 else 8
+    return {"num_units": size // unit, "UNIT": unit}

@@ -6,6 +6,7 @@ takes longer than most of our kernels run.
 
 from __future__ import annotations
 
+import functools
 import inspect
 from collections.abc import Callable
 from typing import NamedTuple, TypeAlias
@@ -53,31 +54,36 @@ class Variant(NamedTuple):
 
     kinds: tuple[tuple[torch.dtype, bool] | type, ...]
     """For a tensor, its dtype and whether it is aligned. For any other argument, its class."""
-    constants: tuple[tuple[str, Constant], ...]
+    constants: tuple[tuple[str, object], ...]
 
 
 class Kernel:
     """A decorator that replaces `triton.jit` on a function that the host launches.
 
-    Launch it as ``kernel(device, (x, y), *arguments, **constants)``, on the device's current stream.
+    Launch it as ``kernel(device, (x, y), name=value, ...)``, on the device's current stream.
 
-    * The arguments are tensors on that device, ints, floats or None. An int arrives as int64, and a float as float64.
-      Their values never cause a new compilation.
-    * The constants are the last parameters, of type `tl.constexpr`. A `torch.dtype` arrives as Triton's. The keyword
-      `num_warps` goes to the compiler.
+    * The arguments are tensors on that device, ints or floats. An int arrives as int64, a float as float64, and an
+      omitted argument as None. Their values never cause a new compilation.
+    * The constants are the last parameters, of type `tl.constexpr`. A `torch.dtype` arrives as Triton's.
     * A product and a sum are never fused. For exact division and roots, see `arithmetic.py`.
     """
 
     def __init__(self, function: Callable[..., None]) -> None:
         self.function = triton.jit(function)
         self._names = list(inspect.signature(function).parameters)
+        self.arguments = [name for name in self._names if function.__annotations__[name] != "tl.constexpr"]
         self._loaded: dict[object, CompiledKernel] = {}
 
-    def __call__(self, device: torch.device, grid: Grid, *arguments: Argument, **constants: Constant) -> None:
+    def __call__(self, device: torch.device, grid: Grid, /, **named: Argument | Constant) -> None:
         """Launch the kernel. An empty grid launches nothing."""
+        index = device.index
+        if index is not None and index != torch.cuda.current_device():
+            with torch.cuda.device(index):
+                return self(device, grid, **named)
         values: list[int | float | None] = []
         kinds: list[tuple[torch.dtype, bool] | type] = []
-        for argument in arguments:
+        for name in self.arguments:
+            argument = named.pop(name, None)
             kind = type(argument)
             if kind is int or kind is float or argument is None:  # `isinstance` is slow for tensors.
                 values.append(argument)  # type: ignore[arg-type]
@@ -86,13 +92,9 @@ class Kernel:
                 address = argument.data_ptr()  # type: ignore[union-attr]
                 values.append(address)
                 kinds.append((argument.dtype, not address % ALIGNMENT))  # type: ignore[union-attr]
-        index = device.index
-        key = index, tuple(kinds), tuple(constants.items())
+        key = index, tuple(kinds), tuple(named.items())
         if index is None:
             self._interpret(Variant(*key[1:]), grid, values)
-        elif index != torch.cuda.current_device():
-            with torch.cuda.device(index):
-                self(device, grid, *arguments, **constants)
         elif grid[0] and grid[1]:
             code = self._loaded.get(key) or self._loaded.setdefault(key, self.compile(Variant(*key[1:])))
             values += [None] * (len(self._names) - len(values))  # Triton expects, but ignores, the constants.
@@ -103,7 +105,6 @@ class Kernel:
     def compile(self, variant: Variant, target: GPUTarget | None = None) -> CompiledKernel:
         """Compile a variant for `target`. By default, compile it for the current device, and load it there."""
         constants = _for_triton(variant)
-        options = {**_OPTIONS, "num_warps": constants.pop("num_warps", 4)}
         signature = dict.fromkeys(self._names, "constexpr")
         hints = {}
         for position, (name, kind) in enumerate(zip(self._names, variant.kinds, strict=False)):
@@ -113,7 +114,7 @@ class Kernel:
             elif isinstance(kind, tuple) and kind[1]:
                 hints[position,] = [["tt.divisibility", ALIGNMENT]]
         with _lock:
-            code = triton.compile(ASTSource(self.function, signature, constants, hints), target, options)
+            code = triton.compile(ASTSource(self.function, signature, constants, hints), target, _OPTIONS)
             if target is None:
                 code[1, 1, 1]  # Indexing loads the code.
         return code
@@ -143,6 +144,13 @@ def _for_triton(variant: Variant) -> dict[str, object]:
     return {
         name: tl.dtype(_TYPES[value]) if isinstance(value, torch.dtype) else value for name, value in variant.constants
     }
+
+
+@functools.cache
+def tile_of(width: int, size: int, max_lanes: int, max_columns: int) -> dict[str, int]:
+    """Return the constants of a kernel whose programs hold at most `size` elements: a row in each of their lanes."""
+    columns = min(1 << max(width - 1, 0).bit_length(), max_columns)
+    return {"WIDTH": width, "LANES": min(size // columns, max_lanes), "COLUMNS": columns}
 
 
 def num_tiles(size: int, tile: int) -> int:

@@ -6,7 +6,6 @@ rows in that block are summed as a fixed tree.
 
 from __future__ import annotations
 
-import functools
 import math
 import struct
 from collections.abc import Sequence
@@ -16,7 +15,7 @@ import torch
 
 from gradquorum.core.gpu import ALL_ROWS, ANY_ID
 from gradquorum.core.gpu import merge_kernels as kernels
-from gradquorum.core.gpu.launch import ALIGNMENT, Constant, num_tiles
+from gradquorum.core.gpu.launch import ALIGNMENT, Argument, Constant, num_tiles, tile_of
 from gradquorum.core.gpu.streams import acquire_mailbox, current_stream
 
 BY_COUNT = -1.0
@@ -26,9 +25,9 @@ _MAX_INT32, _MAX_INT64 = 2**31 - 1, 2**63 - 1
 _ENTRY = struct.Struct("6qd")
 _TILE, _MAX_SPANS = kernels.TILE.value, kernels.MAX_SPANS.value
 _GATHERING_PROGRAMS = 512
-_REPEATS_TILE = 4096, 32
-_SEGMENTS_TILE = 2048, 256
-"""The elements that a program of `sum_segments` holds, and the most columns among them."""
+_REPEATS_TILE = 4096, 256, 32
+_SEGMENTS_TILE = 2048, 256, 256
+"""The elements that a program of `sum_segments` holds, and the most lanes and columns among them."""
 
 
 class Rows(NamedTuple):
@@ -56,21 +55,23 @@ class Merge:
         table, n, longest = self._table()
         if n > _MAX_INT32:
             raise MemoryError(f"a GPU sorts at most {_MAX_INT32} ids at once, got {n}")
-        self._n = n
-        self._work = work = torch.empty(kernels.workspace_size(n, len(blocks)), dtype=torch.int64, device=device)
+        memory = torch.empty(kernels.workspace_size(n, len(blocks)), dtype=torch.int64, device=device)
+        work: dict[str, Argument] = {"memory": memory, "n": n}
+        self._work = work
         # The time of a radix sort is proportional to the width of its keys.
         keys = torch.empty(n, dtype=torch.int32 if 0 <= num_rows <= _MAX_INT32 else torch.int64, device=device)
 
         lowest, highest = id_range(num_rows)
         self._mailbox = mailbox = acquire_mailbox(device, len(table) // 8)
         mailbox.bytes.data[: len(table)] = table
-        programs = min(num_tiles(longest, _TILE), num_tiles(_GATHERING_PROGRAMS, len(blocks)))
-        kernels.gather_keys(device, (len(blocks), programs), mailbox.tensor, work, keys, n, lowest, highest)
+        grid = len(blocks), min(num_tiles(longest, _TILE), num_tiles(_GATHERING_PROGRAMS, len(blocks)))
+        kernels.gather_keys(device, grid, mailbox=mailbox.tensor, keys=keys, lowest=lowest, highest=highest, **work)
         keys, self._order = keys.sort(stable=True)
         span = num_tiles(n, _TILE * _MAX_SPANS) * _TILE
-        grid, arguments = (num_tiles(n, span), 1), (keys, self._order, work, n, len(blocks), lowest, span)
-        kernels.count_segments(device, grid, *arguments)
-        kernels.index_segments(device, grid, *arguments, mailbox.tensor)
+        grid = num_tiles(n, span), 1
+        spans = {"keys": keys, "order": self._order, "num_blocks": len(blocks), "lowest": lowest, "span": span}
+        kernels.count_segments(device, grid, **spans, **work)
+        kernels.index_segments(device, grid, mailbox=mailbox.tensor, **spans, **work)
 
     def _table(self) -> tuple[bytes, int, int]:
         """Return the kernels' table of the blocks, the number of all rows, and that of the longest block."""
@@ -102,29 +103,29 @@ class Merge:
         """
         num_ids, num_long, num_short = self._mailbox.array[:3].tolist()
         self._mailbox.release()
-        device, work, n, num_partials = self._device, self._work, self._n, num_long + num_short
-        partials = torch.empty(num_partials * self._width, dtype=accumulate, device=device)
-        lanes, num_pieces, constants = _tiling(dtype, self._width, *_REPEATS_TILE)
-        grid = (num_long + num_tiles(num_short, lanes)) * num_pieces, 1
-        kernels.sum_repeats(device, grid, self._order, work, n, partials, num_long, num_partials, **constants)
+        device, width, num_partials = self._device, self._width, num_long + num_short
+        partials = torch.empty(num_partials * width, dtype=accumulate, device=device)
+        shared: dict[str, Argument | Constant] = {"partials": partials, "DTYPE": dtype, **self._work}
+        shared["ALIGNMENT"] = math.gcd(width * dtype.itemsize, ALIGNMENT)
+
+        tile = tile_of(width, *_REPEATS_TILE)
+        grid = (num_long + num_tiles(num_short, tile["LANES"])) * _num_pieces(tile), 1
+        kernels.sum_repeats(
+            device, grid, order=self._order, num_long=num_long, num_partials=num_partials, **shared, **tile
+        )
 
         ids = torch.empty(num_ids, dtype=torch.int64, device=device)
         rows, counts = torch.empty((num_ids, *self._row_shape), dtype=result, device=device), torch.empty_like(ids)
-        lanes, num_pieces, constants = _tiling(dtype, self._width, *_SEGMENTS_TILE)
-        arguments = work, n, partials, ids, rows, counts, num_ids, divisor
-        grid = num_tiles(num_ids, lanes) * num_pieces, 1
-        kernels.sum_segments(device, grid, *arguments, IS_WEIGHTED=is_weighted, **constants)
+        tile = tile_of(width, *_SEGMENTS_TILE)
+        grid = num_tiles(num_ids, tile["LANES"]) * _num_pieces(tile), 1
+        out: dict[str, Argument] = {"out_ids": ids, "out_rows": rows, "out_counts": counts, "num_ids": num_ids}
+        kernels.sum_segments(device, grid, divisor=divisor, IS_WEIGHTED=is_weighted, **out, **shared, **tile)
         return ids, rows, counts
 
 
-@functools.cache
-def _tiling(dtype: torch.dtype, width: int, size: int, max_columns: int) -> tuple[int, int, dict[str, Constant]]:
-    """Return the number of a tile's lanes, the number of tiles across a row, and a summing kernel's constants."""
-    columns = min(1 << max(width - 1, 0).bit_length(), max_columns)
-    lanes = min(size // columns, 256)
-    alignment = math.gcd(width * dtype.itemsize, ALIGNMENT)
-    constants: dict[str, Constant] = {"DTYPE": dtype, "WIDTH": width, "ALIGNMENT": alignment}
-    return lanes, max(num_tiles(width, columns), 1), {**constants, "LANES": lanes, "COLUMNS": columns}
+def _num_pieces(tile: dict[str, int]) -> int:
+    """Return the number of tiles across a row. An empty row has one, because its id and count are written too."""
+    return max(num_tiles(tile["WIDTH"], tile["COLUMNS"]), 1)
 
 
 def id_range(num_rows: int) -> tuple[int, int]:

@@ -6,6 +6,7 @@ the host needs a number from the device, they return a `Pending`, so that all me
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Sequence
 from typing import Any, NoReturn, cast
@@ -19,7 +20,7 @@ from gradquorum.core.engine.records import DenseParts, ReducerSpec, SparseParts,
 from gradquorum.core.gpu import UncheckedIds
 from gradquorum.core.gpu import block_kernels as kernels
 from gradquorum.core.gpu.blocks import GpuBlock, after_reading, before_reading
-from gradquorum.core.gpu.launch import num_tiles
+from gradquorum.core.gpu.launch import Argument, num_tiles
 from gradquorum.core.gpu.merge import BY_COUNT, Merge, Rows, aligned, id_range
 from gradquorum.core.gpu.sketches import NUM_CELLS, Sketch, min_level_for
 from gradquorum.core.gpu.streams import Pending, acquire_mailbox, current_stream
@@ -60,22 +61,22 @@ class _Member:
             copy, kept, block.is_zero_copy = None, given.detach(), given is values
         else:
             copy = kept = torch.empty_like(given, dtype=dtype)
-        old_ids, num_ids, lowest, highest = None, 0, 0, 0
+        num_ids, size = 0 if ids is None else ids.tensor.numel(), given.numel()
+        min_level = min_level_for(num_ids)
+        named: dict[str, Argument] = {"values": given, "new_values": copy, **kernels.in_units(size)}
         if ids is not None:
             old_ids = to_device(ids.tensor, device).contiguous()
-            block.ids, num_ids = torch.empty_like(old_ids, dtype=torch.int64), old_ids.numel()
+            block.ids = torch.empty_like(old_ids, dtype=torch.int64)
             lowest, highest = id_range(ids.num_rows)
+            named.update(ids=old_ids, new_ids=block.ids, num_ids=num_ids, lowest=lowest, highest=highest)
+        if check_finite:  # Below this size, the rows of a repeated id cannot add up to infinity.
+            named["large"] = self._largest / (2 * num_ids or 1)
         block.values, block.num_bytes = kept, 8 * num_ids + kept.nbytes
 
-        # Below this size, the rows of a repeated id cannot add up to infinity.
-        large = self._largest / (2 * num_ids or 1) if check_finite else None
-        min_level, size = min_level_for(num_ids), given.numel()
-        num_units, unit = kernels.in_units(size)
         mailbox = acquire_mailbox(device, _REPORT_SIZE)
         mailbox.bytes.fill(0)
         grid = max(num_tiles(num_ids, _IDS_TILE), num_tiles(size, _VALUES_TILE)), 1
-        of_ids = old_ids, block.ids, num_ids, lowest, highest, min_level
-        kernels.copy_gradient(device, grid, mailbox.tensor, *of_ids, given, copy, num_units, large, UNIT=unit)
+        kernels.copy_gradient(device, grid, mailbox=mailbox.tensor, min_level=min_level, **named)
 
         def finish() -> GpuBlock:
             has_bad_id, has_nonfinite, has_large = mailbox.bytes[:3].tobytes()
@@ -302,19 +303,17 @@ class DenseReducer(_Member, AbstractDenseReducer):
         before_reading(log, stream)
         terms = [(one.values, one.factor if self._is_weighted else 1.0) for one in log if one.values is not None]
         result = torch.empty(shape, dtype=dtype, device=device)
-        num_units, unit = kernels.in_units(result.numel())
-        grid = num_tiles(result.numel(), _VALUES_TILE), 1
+        grid, units = (num_tiles(result.numel(), _VALUES_TILE), 1), kernels.in_units(result.numel())
+        add = functools.partial(kernels.add_dense, device, grid, WIDE=self._accumulate, **units)
 
-        def add(first: tuple[torch.Tensor, float], second: Any, out: torch.Tensor, divisor: float) -> None:
-            kernels.add_dense(device, grid, *first, *second, out, num_units, divisor, WIDE=self._accumulate, UNIT=unit)
-
-        total, last = terms[0], terms[-1] if len(terms) > 1 else (None, 1.0)
-        if len(terms) > 2:
+        (total, factor), *others = terms
+        last, last_weight = others.pop() if others else (None, None)
+        if others:
             running = result if dtype is self._accumulate else torch.empty_like(result, dtype=self._accumulate)
-            for term in terms[1:-1]:
-                add(total, term, running, 1.0)
-                total = running, 1.0
-        add(total, last, result, divisor)
+            for term, weight in others:
+                add(first=total, first_weight=factor, second=term, second_weight=weight, out=running, divisor=1.0)
+                total, factor = running, 1.0
+        add(first=total, first_weight=factor, second=last, second_weight=last_weight, out=result, divisor=divisor)
         after_reading(log, stream)
         return result
 

@@ -9,11 +9,11 @@ from __future__ import annotations
 import triton
 import triton.language as tl
 
+from gradquorum.core.engine.dense_adam import CENTER, DECAY1, DECAY2, KEEP, TERMS
 from gradquorum.core.gpu.arithmetic import divide, square_root
 from gradquorum.core.gpu.launch import Kernel
 
-# The columns of a plan.
-_KEEP, _DECAY1, _DECAY2, _CENTER, _TERMS = map(tl.constexpr, (0, 1, 2, 3, 6))
+_KEEP, _DECAY1, _DECAY2, _CENTER, _TERMS = map(tl.constexpr, (KEEP, DECAY1, DECAY2, CENTER, TERMS))
 
 
 @triton.jit
@@ -118,7 +118,7 @@ def adam_rows(
     LANES: tl.constexpr,
     COLUMNS: tl.constexpr,
 ) -> None:
-    """Bring some rows up to date, and then apply an Adam step to them. Each None leaves a part out.
+    """Bring some rows up to date, and then apply an Adam step to them. Each omitted argument leaves a part out.
 
     * Without `ids`, the rows are the first `n`. Ids ascend, and a repeated one counts once.
     * Without `lasts`, the rows are up to date already. Otherwise their entries become `new_last`.

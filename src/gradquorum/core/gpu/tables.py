@@ -5,7 +5,6 @@ Tables, their state, ids and gradients are contiguous. An id outside its table f
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Sequence
 
 import torch
@@ -14,12 +13,11 @@ from torch import Tensor
 from gradquorum.core.engine.dense_adam import AdamStep, Backlog
 from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.core.gpu import table_kernels as kernels
-from gradquorum.core.gpu.launch import Constant, Grid, num_tiles
+from gradquorum.core.gpu.launch import Argument, Constant, Kernel, num_tiles, tile_of
 
 _TILE = 1024
 """The number of elements that a program holds at a time."""
-_MAX_COLUMNS, _MAX_LANES = 512, 128
-_NO_STEP = AdamStep(0.0, 0.0, 0.0, 0.0)
+_MAX_LANES, _MAX_COLUMNS = 128, 512
 
 
 class DeviceBacklog:
@@ -36,21 +34,22 @@ class DeviceBacklog:
         self.plans = weight.new_empty(plans_shape)
         self.num_steps = 0
 
+    def arguments(self) -> dict[str, Argument]:
+        """Return the backlog under the names that the kernels give it."""
+        return {"lasts": self.last, "plans": self.plans, "now": self.num_steps, "PLAN": self.plans.shape[1]}
+
 
 def check_ids(ids: Tensor, num_rows: int) -> None:
     """Fail an assertion on the device if an id is outside a table."""
     n = ids.numel()
-    kernels.check_ids(ids.device, (num_tiles(n, _TILE), 1), ids, n, num_rows, LANES=_TILE)
+    kernels.check_ids(ids.device, (num_tiles(n, _TILE), 1), ids=ids, n=n, num_rows=num_rows, LANES=_TILE)
 
 
 def current_rows(table: Sequence[Tensor], backlog: DeviceBacklog, ids: Tensor) -> Tensor:
     """Return up-to-date copies of some rows, `[*ids.shape, width]`. `table` is the weight and its two moments."""
-    weight, n = table[0], ids.numel()
-    num_rows, width = weight.shape
-    out = weight.new_empty((*ids.shape, width))
-    grid, constants = _tiling(n, width)
-    arguments = backlog.last, backlog.plans, backlog.num_steps, num_rows, ids, n, out
-    kernels.current_rows(weight.device, grid, *table, *arguments, PLAN=backlog.plans.shape[1], **constants)
+    weight, mean, square = table
+    out = weight.new_empty((*ids.shape, weight.shape[1]))
+    _launch(kernels.current_rows, weight, ids, means=mean, squares=square, out=out, **backlog.arguments())
     return out
 
 
@@ -59,18 +58,14 @@ def catch_up(
     backlog: DeviceBacklog,
     ids: Tensor | None,
     new_last: int,
-    step: AdamStep = _NO_STEP,
+    step: AdamStep | None = None,
     gradient: Tensor | None = None,
 ) -> None:
     """Bring some rows up to date in place, apply a step to them if there is a gradient, and set their `last`.
 
     The ids ascend, and None means all rows. They may repeat only without a gradient.
     """
-    num_rows, width = table[0].shape
-    n = num_rows if ids is None else ids.numel()
-    grid, constants = _tiling(n, width)
-    arguments = *table, backlog.last, backlog.plans, backlog.num_steps, num_rows, ids, n, new_last, gradient, None
-    kernels.adam_rows(table[0].device, grid, *arguments, *map(float, step), PLAN=backlog.plans.shape[1], **constants)
+    _launch_adam(step, table, ids, gradients=gradient, new_last=new_last, **backlog.arguments())
 
 
 def defer(
@@ -87,36 +82,36 @@ def defer(
 
 def step_adam(step: AdamStep, table: Sequence[Tensor], ids: Tensor | None, gradient: Tensor) -> None:
     """Apply an Adam step to all rows, which are up to date. If there are `ids`, the other rows have a zero gradient."""
-    weight, sources = table[0], None
-    num_rows, width = weight.shape
+    sources = None
     if ids is not None:
-        sources = weight.new_full((num_rows,), -1, dtype=torch.int32)
+        sources = ids.new_full(table[0].shape[:1], -1, dtype=torch.int32)
         sources.index_copy_(0, ids, torch.arange(ids.numel(), dtype=torch.int32, device=ids.device))
-    grid, constants = _tiling(num_rows, width)
-    arguments = *table, None, None, 0, num_rows, None, num_rows, 0, gradient, sources
-    kernels.adam_rows(weight.device, grid, *arguments, *map(float, step), PLAN=0, **constants)
+    _launch_adam(step, table, None, gradients=gradient, sources=sources, PLAN=0)
 
 
 def update_rows(
     update: RowUpdate, table: Tensor, state: Sequence[Tensor], ids: Tensor | None, gradient: Tensor
 ) -> None:
     """Update the rows with some distinct ids, or all rows, and their optimizer state."""
-    num_rows, width = table.shape
+    states = dict(zip(("firsts", "seconds"), state, strict=False))
+    _launch(kernels.update_rows, table, ids, gradients=gradient, RULE=update.rule, **states, **_coefficients(update))
+
+
+def _launch_adam(step: AdamStep | None, table: Sequence[Tensor], ids: Tensor | None, **named: Argument) -> None:
+    weight, mean, square = table
+    coefficients = {} if step is None else _coefficients(step)
+    _launch(kernels.adam_rows, weight, ids, means=mean, squares=square, **coefficients, **named)
+
+
+def _launch(kernel: Kernel, weight: Tensor, ids: Tensor | None, /, **named: Argument | Constant) -> None:
+    """Launch a kernel on the rows with some ids, or on all rows."""
+    num_rows, width = weight.shape
     n = num_rows if ids is None else ids.numel()
-    first, second, *_ = *state, None, None
-    grid, constants = _tiling(n, width)
-    arguments = table, first, second, num_rows, ids, n, gradient, *map(float, update[1:])
-    kernels.update_rows(table.device, grid, *arguments, RULE=update.rule, **constants)
+    tile = tile_of(width, _TILE, _MAX_LANES, _MAX_COLUMNS)
+    grid = num_tiles(n, tile["LANES"]), 1
+    kernel(weight.device, grid, weights=weight, num_rows=num_rows, ids=ids, n=n, **named, **tile)
 
 
-def _tiling(n: int, width: int) -> tuple[Grid, dict[str, Constant]]:
-    """Return the grid and the constants of a kernel that processes `n` rows."""
-    lanes, constants = _tile(width)
-    return (num_tiles(n, lanes), 1), constants
-
-
-@functools.cache
-def _tile(width: int) -> tuple[int, dict[str, Constant]]:
-    columns = min(1 << (width - 1).bit_length(), _MAX_COLUMNS)
-    lanes = min(_TILE // columns, _MAX_LANES)
-    return lanes, {"WIDTH": width, "LANES": lanes, "COLUMNS": columns}
+def _coefficients(step: AdamStep | RowUpdate) -> dict[str, float]:
+    """Return a step's numbers by name. They are all floats, because an int would compile the kernel again."""
+    return {name: float(value) for name, value in step._asdict().items() if name != "rule"}
