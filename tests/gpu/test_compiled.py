@@ -5,6 +5,7 @@ import torch
 
 import gradquorum as gq
 from gradquorum.core.gpu import block_kernels, merge_kernels
+from gradquorum.core.gpu.merge import sum_rows
 from tests.gpu.compiling import check_compiled, recorded_launches
 
 SETTINGS = [
@@ -32,6 +33,14 @@ def test_kernels_compile_to_exact_arithmetic_and_wide_loads(device):
     ptx = check_compiled(launches, block_kernels, merge_kernels)
     for name in "copy_gradient", "add_dense", "sum_repeats", "sum_segments":
         assert "ld.global.v4.b32" in ptx[name][0], name
+
+
+@pytest.mark.compiles
+def test_rows_of_width_0_compile_to_kernels_that_return(device):
+    with recorded_launches() as launches:
+        sum_rows(torch.tensor([3, 1, 3], device=device), torch.ones(3, 0, device=device))
+    for name, [ptx] in check_compiled(launches).items():
+        assert "ret;" in ptx and "trap;" not in ptx, name
 
 
 def test_other_lengths_and_weights_compile_nothing(device):

@@ -32,6 +32,11 @@ def test_sums_have_the_bits_of_the_cpu(device, dtype, row_shape):
     check(device, ids, torch.randn(150, *row_shape, dtype=dtype, generator=generator), 40)
 
 
+def test_rows_of_width_0_give_the_distinct_ids(device):
+    ids, sums = sum_rows(torch.tensor([3, 1, 3], device=device), torch.ones(3, 0, device=device), 40)
+    assert (ids.tolist(), sums.shape) == ([1, 3], (2, 0))
+
+
 def test_sums_equal_those_of_the_engine(device):
     generator = torch.Generator().manual_seed(0)
     ids, rows = torch.randint(30, (200,), generator=generator), torch.randn(200, 3, generator=generator)

@@ -249,7 +249,7 @@ def sum_repeats(
     work = _workspace(memory, n)
     WIDE: tl.constexpr = partials.dtype.element_ty
     ROW_BYTES: tl.constexpr = WIDTH * DTYPE.primitive_bitwidth // 8
-    NUM_PIECES: tl.constexpr = (WIDTH + COLUMNS - 1) // COLUMNS
+    NUM_PIECES: tl.constexpr = max((WIDTH + COLUMNS - 1) // COLUMNS, 1)
     task = tl.program_id(0).to(tl.int64) // NUM_PIECES
     column = tl.program_id(0).to(tl.int64) % NUM_PIECES * COLUMNS + tl.arange(0, COLUMNS)
     lane = tl.arange(0, LANES)
@@ -300,7 +300,7 @@ def sum_segments(
     work = _workspace(memory, n)
     WIDE: tl.constexpr = partials.dtype.element_ty
     WIDE_BYTES: tl.constexpr = WIDTH * WIDE.primitive_bitwidth // 8
-    NUM_PIECES: tl.constexpr = (WIDTH + COLUMNS - 1) // COLUMNS
+    NUM_PIECES: tl.constexpr = max((WIDTH + COLUMNS - 1) // COLUMNS, 1)
     slot = tl.program_id(0).to(tl.int64) // NUM_PIECES * LANES + tl.arange(0, LANES)
     piece = tl.program_id(0).to(tl.int64) % NUM_PIECES
     column = piece * COLUMNS + tl.arange(0, COLUMNS)
