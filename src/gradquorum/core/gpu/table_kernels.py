@@ -17,17 +17,16 @@ _KEEP, _DECAY1, _DECAY2, _CENTER, _TERMS = map(tl.constexpr, (KEEP, DECAY1, DECA
 
 
 @triton.jit
-def _positions(LANES: tl.constexpr) -> tl.tensor:
-    return tl.program_id(0).to(tl.int64) * LANES + tl.arange(0, LANES)
-
-
-@triton.jit
-def _checked_ids(ids: tl.tensor, position: tl.tensor, n: tl.tensor, num_rows: tl.tensor) -> tuple[tl.tensor, tl.tensor]:
-    """Return the ids at some positions, and which are valid. Any other id fails an assertion, as in PyTorch."""
-    row = tl.load(ids + position, position < n, 0)
-    is_inside = (row >= 0) & (row < num_rows)
-    tl.device_assert(is_inside, "index out of range: an id is outside its embedding table")
-    return row, is_inside & (position < n)
+def _own_rows(ids: tl.tensor, n: tl.tensor, num_rows: tl.tensor, LANES: tl.constexpr) -> tuple[tl.tensor, ...]:
+    """Return a program's positions, their rows, and which exist. A bad id fails an assertion, as in PyTorch."""
+    position = tl.program_id(0).to(tl.int64) * LANES + tl.arange(0, LANES)
+    row, exists = position, position < n
+    if ids is not None:
+        row = tl.load(ids + position, exists, 0)
+        is_inside = (row >= 0) & (row < num_rows)
+        tl.device_assert(is_inside, "index out of range: an id is outside its embedding table")
+        exists &= is_inside
+    return position, row, exists
 
 
 @triton.jit
@@ -57,7 +56,7 @@ def _catch_up(
 @Kernel
 def check_ids(ids: tl.tensor, n: tl.tensor, num_rows: tl.tensor, LANES: tl.constexpr) -> None:
     """Fail an assertion if an id is outside the table."""
-    _checked_ids(ids, _positions(LANES), n, num_rows)
+    _own_rows(ids, n, num_rows, LANES)
 
 
 @Kernel
@@ -78,8 +77,7 @@ def current_rows(
     COLUMNS: tl.constexpr,
 ) -> None:
     """Write up-to-date copies of some rows to `out`."""
-    position = _positions(LANES)
-    row, exists = _checked_ids(ids, position, n, num_rows)
+    position, row, exists = _own_rows(ids, n, num_rows, LANES)
     last = tl.load(lasts + row, exists, 0)
     is_behind = (exists & (last < now))[:, None]
     plan = plans + last[:, None] * PLAN
@@ -126,11 +124,8 @@ def adam_rows(
     * With `sources`, each row has the gradient at its entry there, or zero if that entry is negative.
     """
     DTYPE: tl.constexpr = weights.dtype.element_ty
-    position = _positions(LANES)
-    if ids is None:
-        row, exists = position, position < n
-    else:
-        row, exists = _checked_ids(ids, position, n, num_rows)
+    position, row, exists = _own_rows(ids, n, num_rows, LANES)
+    if ids is not None:
         exists &= row != tl.load(ids + position - 1, exists & (position > 0), -1)
     changes = exists[:, None]
     if lasts is not None:
@@ -192,11 +187,7 @@ def update_rows(
     """Apply a `RowUpdate` to the rows with some distinct ids, or to the first `n`. Its state is in two tensors."""
     tl.static_assert(RULE != "momentum")
     DTYPE: tl.constexpr = weights.dtype.element_ty
-    position = _positions(LANES)
-    if ids is None:
-        row, exists = position, position < n
-    else:
-        row, exists = _checked_ids(ids, position, n, num_rows)
+    position, row, exists = _own_rows(ids, n, num_rows, LANES)
     own_gradients = gradients + position[:, None] * WIDTH
 
     if RULE == "rowwise_adagrad":
