@@ -428,15 +428,25 @@ def test_a_take_frees_the_round(device):
     assert torch.cuda.memory_allocated() == before
 
 
-def test_ctrl_c_at_any_call_loses_no_gradient(acc, ids, rows, monkeypatch):
-    def unwatched(*arguments):  # The interpreter makes millions of calls.
-        profile = sys.getprofile()
-        sys.setprofile(None)
-        interpret(*arguments)
+def unwatched(function, *args, **kwargs):
+    profile = sys.getprofile()
+    sys.setprofile(None)
+    try:
+        return function(*args, **kwargs)
+    finally:
         sys.setprofile(profile)
 
-    interpret = launch.Kernel._interpret
-    monkeypatch.setattr(launch.Kernel, "_interpret", unwatched)
+
+class AtomicOperators(torch.overrides.TorchFunctionMode):
+    """Lets an interrupt arrive before each of PyTorch's operators, but not inside one, however it is implemented."""
+
+    def __torch_function__(self, function, types, args=(), kwargs=None):
+        return unwatched(function, *args, **(kwargs or {}))
+
+
+def test_ctrl_c_at_any_call_loses_no_gradient(acc, ids, rows, monkeypatch):
+    interpret = launch.Kernel._interpret  # It makes millions of calls.
+    monkeypatch.setattr(launch.Kernel, "_interpret", lambda *arguments: unwatched(interpret, *arguments))
     acc.apply_grad(ids, rows)
     acc.take_grad(1)  # Everything is now compiled.
     taken, stride = [], 5 if gpu.is_simulated else 1
@@ -445,8 +455,9 @@ def test_ctrl_c_at_any_call_loses_no_gradient(acc, ids, rows, monkeypatch):
         lambda: taken.append(acc.take_grad(1, timeout=0)),
     ):
         entry = 0
-        while cut_off(call, entry):
-            entry += stride
+        with AtomicOperators():
+            while cut_off(call, entry):
+                entry += stride
         assert entry > 30
     assert [one.num_gradients for one in taken] == [1]
     assert_one_gradient(taken[0])

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from gradquorum.core.accumulator.reducers import resolver_of
 from gradquorum.core.engine import trim_memory
 from gradquorum.core.engine.interface import Block, Reducer
 from gradquorum.core.inputs.specs import AccumulatorSpec, DenseSpec
@@ -55,7 +54,7 @@ class Compactor:
         """The size that a log must exceed before it is first checked for compaction."""
         self.is_low_memory = False
         """Whether saving memory has priority over speed."""
-        self._reducers, self._resolve = reducers, resolver_of(spec)
+        self._reducers = reducers
         self._spare_bytes = self.min_bytes if merges_late else 0
         self._growth = 1.0 if only_dense else _GROWTH  # With 1.0, each new gradient is added to a running sum.
 
@@ -148,6 +147,4 @@ class Compactor:
         if num_bytes <= growth * distinct:
             return None, distinct
         sums = [reducer.compact(log) for reducer, log in zip(self._reducers, logs, strict=True)]
-        if self._resolve is not None:
-            self._resolve(sums)
-        return tuple(sums), distinct
+        return tuple([reducer.resolve(one) for reducer, one in zip(self._reducers, sums, strict=True)]), distinct

@@ -13,7 +13,7 @@ from numpy import ndarray, uint8
 from numpy.typing import NDArray
 
 from gradquorum.core.accumulator.compaction import Compactor, trim_large
-from gradquorum.core.accumulator.reducers import fast_paths, make_reducers, resolver_of
+from gradquorum.core.accumulator.reducers import fast_paths, make_reducers
 from gradquorum.core.dtypes import real_dtype, round_weight
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.interface import AbstractSparseReducer, Block, Reducer
@@ -78,7 +78,6 @@ class AccumulatorCore:
         self._reducer_specs = spec.reducer_specs()
         self._reducers = list(reducers) if reducers is not None else make_reducers(spec)
         self.devices = spec.devices
-        self._resolve = resolver_of(spec)
         self._compactor = compactor or Compactor(spec, self._reducers)
         self._weight_dtypes = spec.weight_dtypes()
         # Whether each member scales a gradient by the `weight` argument of `apply_grad`.
@@ -289,8 +288,8 @@ class AccumulatorCore:
             zero_copy = options.zero_copy or not gradient.borrowed
             values: tuple[Any, ...] = gradient[:2] if isinstance(gradient, CheckedSparse) else gradient[:1]
             blocks.append(reducer.block(*values, weight=weight, zero_copy=zero_copy, check_finite=self._check_finite))
-        if self._resolve is not None:
-            self._resolve(blocks)
+        if self.devices:
+            blocks = [reducer.resolve(one) for reducer, one in zip(self._reducers, blocks, strict=True)]
         num_bytes, finite = 0, True
         for block in blocks:
             num_bytes += block.num_bytes
@@ -400,8 +399,8 @@ class AccumulatorCore:
                     members.append(reducer.consume(blocks, shape, detached.num_gradients, kept))
                 else:
                     members.append(reducer.merge(blocks, shape, detached.num_gradients))
-            if self._resolve is not None:
-                self._resolve(members)
+            if self.devices:
+                members = [reducer.resolve(one) for reducer, one in zip(self._reducers, members, strict=True)]
         except MemoryError as error:
             raise ResourceExhaustedError(
                 f"no memory for the result: {describe_memory_error(error)}; the round is kept for the next "

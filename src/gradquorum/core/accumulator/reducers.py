@@ -5,8 +5,8 @@ A client of a remote accumulator has reducers too: they sum the rows of repeated
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any, TypeAlias, cast
+from collections.abc import Sequence
+from typing import TypeAlias, cast
 
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.interface import AbstractDenseReducer, AbstractEngine, AbstractSparseReducer, Reducer
@@ -38,22 +38,13 @@ def _reducer(engine: AbstractEngine, member: SparseSpec | DenseSpec, spec: Reduc
         from gradquorum.core.gpu.reducers import DenseReducer, SparseReducer
 
         if isinstance(member, SparseSpec):
-            return SparseReducer(spec, member._device, _num_rows(member, unknown=ALL_ROWS))
-        return DenseReducer(spec, member._device)
+            return cast("Reducer", SparseReducer(spec, member._device, _num_rows(member, unknown=ALL_ROWS)))
+        return cast("Reducer", DenseReducer(spec, member._device))
     if not weighs:
         return engine.sparse_reducer(spec) if isinstance(member, SparseSpec) else engine.dense_reducer(spec)
     from gradquorum.core.engine.weighting import weighted_dense_reducer, weighted_sparse_reducer
 
     return (weighted_sparse_reducer if isinstance(member, SparseSpec) else weighted_dense_reducer)(engine, spec)
-
-
-def resolver_of(spec: AccumulatorSpec) -> Callable[[list[Any]], None] | None:
-    """Return the function that completes a list of the reducers' results in place. Only those on a GPU need one."""
-    if not spec.devices:
-        return None
-    from gradquorum.core.gpu.streams import resolve
-
-    return resolve
 
 
 def make_mergers(spec: AccumulatorSpec, *, num_threads: int | None = None) -> list[AbstractSparseReducer | None]:

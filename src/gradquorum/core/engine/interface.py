@@ -19,7 +19,7 @@ from __future__ import annotations
 import gc
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
     from gradquorum._native import AdamBatch, UpdateBatch
     from gradquorum.core.engine.partition import PackedRows
     from gradquorum.core.engine.records import DenseParts, IdGroups, SparseParts
+
+T = TypeVar("T")
 
 IDLE_THREADS = 0
 """A special thread count: use only the calling thread, and any OpenMP threads that are busy-waiting anyway."""
@@ -66,7 +68,28 @@ class PlainBlock(Block, Protocol):
     def __len__(self) -> int: ...
 
 
-class AbstractSparseReducer(ABC):
+class AbstractReducer(ABC):
+    """What the reducers of sparse and dense members share."""
+
+    @abstractmethod
+    def compact(self, blocks: Sequence[Block]) -> Block:
+        """Sum `blocks`, a prefix of a log, without dividing. Return one block that can replace them."""
+
+    @abstractmethod
+    def distinct_bytes(self, blocks: Sequence[Block]) -> int:
+        """Estimate the size in bytes that a log would have with one row for each id, or with one dense gradient.
+
+        The accumulator uses the estimate to decide whether to call `compact`. Each element counts as
+        ``max(dtype.itemsize, accumulate_dtype.itemsize / 2)`` bytes, which is at least half of its size after
+        `compact`.
+        """
+
+    def resolve(self, result: T) -> T:
+        """Complete a result of `block`, `merge` or `compact`. Only a GPU's may be pending; see `core/gpu/reducers`."""
+        return result
+
+
+class AbstractSparseReducer(AbstractReducer):
     """The arithmetic of one sparse member."""
 
     @abstractmethod
@@ -162,19 +185,6 @@ class AbstractSparseReducer(ABC):
         return self.merge(blocks, row_shape, num_gradients)
 
     @abstractmethod
-    def compact(self, blocks: Sequence[Block]) -> Block:
-        """Sum `blocks`, a prefix of a log, without dividing. Return one block that can replace them."""
-
-    @abstractmethod
-    def distinct_bytes(self, blocks: Sequence[Block]) -> int:
-        """Estimate the size in bytes that a log would have if it stored each id once, with one row.
-
-        The accumulator uses the estimate to decide whether to call `compact`. Each element of a row counts as
-        ``max(dtype.itemsize, accumulate_dtype.itemsize / 2)`` bytes, which is at least half of its size after
-        `compact`.
-        """
-
-    @abstractmethod
     def export_block(self, block: Block) -> SparseParts:
         """Return a copy of a block's content, in a format that all engines share."""
 
@@ -187,7 +197,7 @@ class AbstractSparseReducer(ABC):
         """
 
 
-class AbstractDenseReducer(ABC):
+class AbstractDenseReducer(AbstractReducer):
     """The arithmetic of one dense member."""
 
     @abstractmethod
@@ -199,14 +209,6 @@ class AbstractDenseReducer(ABC):
     @abstractmethod
     def merge(self, blocks: Sequence[Block], shape: tuple[int, ...], num_gradients: int) -> NDArray[Any]:
         """Return the sum or mean of a log, with the given shape. It is all zeros if no block has a value."""
-
-    @abstractmethod
-    def compact(self, blocks: Sequence[Block]) -> Block:
-        """Sum `blocks`, a prefix of a log, without dividing. Return one block that can replace them."""
-
-    @abstractmethod
-    def distinct_bytes(self, blocks: Sequence[Block]) -> int:
-        """Return the size in bytes of a single gradient in the log. Count each element as the sparse reducer does."""
 
     @abstractmethod
     def export_block(self, block: Block) -> DenseParts:

@@ -7,7 +7,7 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from gradquorum.core.engine.interface import AbstractDenseReducer, Block
+from gradquorum.core.engine.interface import AbstractDenseReducer, Block, T
 from gradquorum.core.engine.records import DenseParts
 
 
@@ -16,6 +16,9 @@ class LastReducer(AbstractDenseReducer):
 
     def __init__(self, summing: AbstractDenseReducer) -> None:
         self._summing = summing
+
+    def resolve(self, result: T) -> T:
+        return self._summing.resolve(result)
 
     def block(
         self, value: NDArray[Any] | None, *, weight: float = 1.0, zero_copy: bool = False, check_finite: bool = False

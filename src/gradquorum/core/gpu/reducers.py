@@ -1,7 +1,8 @@
 """The reducers of members on a GPU. `core/engine/interface.py` documents their methods.
 
-They differ from an engine's in two ways. They take and return tensors, although `block` also accepts arrays. And where
-the host needs a number from the device, they return a `Pending`, so that all members of a group share one wait.
+They stand in for an engine's, with types of their own. They take and return tensors, although `block` also accepts
+arrays. Where the host needs a number from the device, they return a `Pending`. The accumulator starts all members
+before it calls `resolve` on any, so they share one wait.
 """
 
 from __future__ import annotations
@@ -9,13 +10,13 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Sequence
-from typing import Any, NoReturn, cast
+from typing import NoReturn
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from gradquorum.core.engine.interface import AbstractDenseReducer, AbstractSparseReducer, Block
+from gradquorum.core.engine.interface import AbstractSparseReducer, T
 from gradquorum.core.engine.records import DenseParts, ReducerSpec, SparseParts, total_weight
 from gradquorum.core.gpu import UncheckedIds
 from gradquorum.core.gpu import block_kernels as kernels
@@ -44,11 +45,15 @@ class _Member:
         self._element_bytes = max(spec.dtype.itemsize, spec.accumulate_dtype.itemsize // 2)
         self._largest = torch.finfo(self._accumulate).max
 
+    @raising_memory_error
+    def resolve(self, result: T | Pending[T]) -> T:
+        return result.result() if isinstance(result, Pending) else result
+
     def _copy(
         self,
         block: GpuBlock,
         ids: UncheckedIds | None,
-        values: torch.Tensor | NDArray[Any],
+        values: torch.Tensor | NDArray[np.generic],
         zero_copy: bool,
         check_finite: bool,
         dtype: torch.dtype | None = None,
@@ -110,7 +115,8 @@ class _Member:
         return block
 
 
-class SparseReducer(_Member, AbstractSparseReducer):
+@AbstractSparseReducer.register
+class SparseReducer(_Member):
     """The arithmetic of a sparse member whose table has `num_rows` rows."""
 
     def __init__(self, spec: ReducerSpec, device: torch.device, num_rows: int) -> None:
@@ -118,25 +124,24 @@ class SparseReducer(_Member, AbstractSparseReducer):
         self._num_rows = num_rows
 
     @raising_memory_error
-    def block(  # type: ignore[override]
+    def block(
         self,
         indices: UncheckedIds | NDArray[np.int64],
-        values: torch.Tensor | NDArray[Any],
+        values: torch.Tensor | NDArray[np.generic],
         *,
         weight: float = 1.0,
         zero_copy: bool = False,
         check_finite: bool = False,
     ) -> GpuBlock | Pending[GpuBlock]:
-        device = self._device
-        block = GpuBlock(current_stream(device), weight)
+        block = GpuBlock(current_stream(self._device), weight)
         if not values.shape[0]:
             return block
         if not isinstance(indices, UncheckedIds):
-            indices = UncheckedIds(to_device(indices, device))
+            indices = UncheckedIds(to_device(indices, self._device))
         return self._copy(block, indices, values, zero_copy, check_finite)
 
     @raising_memory_error
-    def plain_block(  # type: ignore[override]
+    def plain_block(
         self,
         indices: object,
         values: object,
@@ -152,49 +157,45 @@ class SparseReducer(_Member, AbstractSparseReducer):
         shape = values.shape
         if indices.shape != shape[:1] or shape[1:] != row_shape or not shape or 0 in shape:
             return None
-        block = GpuBlock(current_stream(self._device), weight)
+        block, ids = GpuBlock(current_stream(self._device), weight), UncheckedIds(indices, self._num_rows, _decline)
         try:
-            return self._copy(
-                block, UncheckedIds(indices, self._num_rows, _decline), values, zero_copy, check_finite
-            ).result()
+            return self._copy(block, ids, values, zero_copy, check_finite).result()
         except IndexError:
             return None
 
     @raising_memory_error
-    def merge(  # type: ignore[override]
-        self, blocks: Sequence[Block], row_shape: tuple[int, ...], num_gradients: int
-    ) -> Sums | Pending[Sums]:
-        log = cast("Sequence[GpuBlock]", blocks)
-        if all(block.ids is None for block in log):
+    def merge(self, log: Sequence[GpuBlock], row_shape: tuple[int, ...], num_gradients: int) -> Sums | Pending[Sums]:
+        if not _values(log):
             ids = torch.empty(0, dtype=torch.int64, device=self._device)
             return ids, ids.new_empty((0, *row_shape), dtype=self._dtype), ids.clone()
         return self._sum(log, row_shape, self._dtype, self._divisor(log, BY_COUNT, num_gradients), self._is_weighted)
 
+    def consume(self, log: Sequence[GpuBlock], row_shape: tuple[int, ...], count: int, kept: object) -> object:
+        return self.merge(log, row_shape, count)
+
     @raising_memory_error
-    def compact(self, blocks: Sequence[Block]) -> GpuBlock | Pending[GpuBlock]:  # type: ignore[override]
-        log = cast("Sequence[GpuBlock]", blocks)
-        if all(block.ids is None for block in log):
+    def compact(self, log: Sequence[GpuBlock]) -> GpuBlock | Pending[GpuBlock]:
+        if not (values := _values(log)):
             return self._summed(log)
-        pending = self._sum(log, (_width(log),), self._accumulate, 1.0, self._is_weighted)
+        pending = self._sum(log, (_width(values[0]),), self._accumulate, 1.0, self._is_weighted)
 
         def finish() -> GpuBlock:
-            ids, rows, counts = pending.finish()
+            ids, rows, counts = pending.result()
             block = self._summed(log, rows, ids, counts)
             block.sketch = Sketch.union(block.sketch for block in log)
             return block
 
-        return Pending(pending.stream, finish)
+        return Pending(current_stream(self._device), finish)
 
-    def distinct_bytes(self, blocks: Sequence[Block]) -> int:
-        log = cast("Sequence[GpuBlock]", blocks)
+    def distinct_bytes(self, log: Sequence[GpuBlock]) -> int:
+        if not (values := _values(log)):
+            return 0
         least = max((block.counts.numel() for block in log if block.counts is not None), default=1)
-        most = sum(block.ids.numel() for block in log if block.ids is not None)
         estimate = Sketch.union(block.sketch for block in log).estimate()
-        return min(max(estimate, least), most) * (8 + _width(log) * self._element_bytes)
+        return min(max(estimate, least), sum(map(len, values))) * (8 + _width(values[0]) * self._element_bytes)
 
     @raising_memory_error
-    def export_block(self, block: Block) -> SparseParts:
-        assert isinstance(block, GpuBlock)
+    def export_block(self, block: GpuBlock) -> SparseParts:
         if block.values is None:
             arrays = np.empty(0, np.int64), np.empty((0, 0), self._spec.dtype), np.empty(0, np.int64)
         else:
@@ -205,9 +206,8 @@ class SparseReducer(_Member, AbstractSparseReducer):
         return SparseParts(arrays[0], arrays[1], arrays[2] if block.is_sum else None, block.weight)
 
     @raising_memory_error
-    def import_block(self, parts: SparseParts, num_gradients: int) -> Block:
-        made = self.block(parts.indices, parts.rows, weight=parts.weight)
-        block = made.result() if isinstance(made, Pending) else made
+    def import_block(self, parts: SparseParts, num_gradients: int) -> GpuBlock:
+        block: GpuBlock = self.resolve(self.block(parts.indices, parts.rows, weight=parts.weight))
         block.is_sum = parts.counts is not None
         if parts.counts is not None and block.ids is not None:
             block.counts = torch.tensor(parts.counts, device=self._device)
@@ -219,7 +219,7 @@ class SparseReducer(_Member, AbstractSparseReducer):
 
     def _coalesced(self, block: GpuBlock) -> Sums:
         """Sort one block, and sum its repeats. Its weight is not applied."""
-        return self._sum([block], (_width([block]),), self._accumulate, 1.0, is_weighted=False).result()
+        return self._sum([block], (_width(_values([block])[0]),), self._accumulate, 1.0, is_weighted=False).result()
 
     def _sum(
         self, log: Sequence[GpuBlock], row_shape: tuple[int, ...], dtype: torch.dtype, divisor: float, is_weighted: bool
@@ -242,13 +242,13 @@ class SparseReducer(_Member, AbstractSparseReducer):
         return Pending(stream, finish)
 
 
-class DenseReducer(_Member, AbstractDenseReducer):
+class DenseReducer(_Member):
     """The arithmetic of a dense member."""
 
     @raising_memory_error
-    def block(  # type: ignore[override]
+    def block(
         self,
-        value: torch.Tensor | NDArray[Any] | None,
+        value: torch.Tensor | NDArray[np.generic] | None,
         *,
         weight: float = 1.0,
         zero_copy: bool = False,
@@ -261,36 +261,30 @@ class DenseReducer(_Member, AbstractDenseReducer):
         return self._copy(block, None, value, zero_copy, check_finite, self._dtype)
 
     @raising_memory_error
-    def merge(  # type: ignore[override]
-        self, blocks: Sequence[Block], shape: tuple[int, ...], num_gradients: int
-    ) -> torch.Tensor:
-        log = cast("Sequence[GpuBlock]", blocks)
+    def merge(self, log: Sequence[GpuBlock], shape: tuple[int, ...], num_gradients: int) -> torch.Tensor:
         num_carriers = sum(block.num_carriers for block in log)
         if not num_carriers:
             return torch.zeros(shape, dtype=self._dtype, device=self._device)
         return self._sum(log, shape, self._dtype, self._divisor(log, float(num_carriers), num_gradients))
 
     @raising_memory_error
-    def compact(self, blocks: Sequence[Block]) -> Block:
-        log = cast("Sequence[GpuBlock]", blocks)
-        num_carriers = sum(block.num_carriers for block in log)
-        if not num_carriers:
+    def compact(self, log: Sequence[GpuBlock]) -> GpuBlock:
+        if not (values := _values(log)):
             return self._summed(log)
-        block = self._summed(log, self._sum(log, (_size(log),), self._accumulate, 1.0))
-        block.num_carriers = num_carriers
+        block = self._summed(log, self._sum(log, (values[0].numel(),), self._accumulate, 1.0))
+        block.num_carriers = sum(one.num_carriers for one in log)
         return block
 
-    def distinct_bytes(self, blocks: Sequence[Block]) -> int:
-        return _size(cast("Sequence[GpuBlock]", blocks)) * self._element_bytes
+    def distinct_bytes(self, log: Sequence[GpuBlock]) -> int:
+        return max(map(torch.numel, _values(log)), default=0) * self._element_bytes
 
-    def export_block(self, block: Block) -> DenseParts:
-        assert isinstance(block, GpuBlock)
+    def export_block(self, block: GpuBlock) -> DenseParts:
         before_reading([block], current_stream(self._device))
         total = None if block.values is None else as_array(block.values).reshape(-1)
         return DenseParts(total, block.num_carriers, block.weight, block.is_sum)
 
     @raising_memory_error
-    def import_block(self, parts: DenseParts, num_gradients: int) -> Block:
+    def import_block(self, parts: DenseParts, num_gradients: int) -> GpuBlock:
         block = GpuBlock(current_stream(self._device), parts.weight, is_sum=parts.weighted)
         if parts.total is None:
             return block
@@ -322,11 +316,10 @@ def _decline() -> NoReturn:
     raise IndexError("an id is out of range")
 
 
-def _width(log: Sequence[GpuBlock]) -> int:
-    """Return the number of elements in a row of a sparse log, or 0 if it has no row."""
-    return next((math.prod(block.values.shape[1:]) for block in log if block.values is not None), 0)
+def _width(rows: torch.Tensor) -> int:
+    return math.prod(rows.shape[1:])
 
 
-def _size(log: Sequence[GpuBlock]) -> int:
-    """Return the number of elements in a gradient of a dense log, or 0 if it has none."""
-    return next((block.values.numel() for block in log if block.values is not None), 0)
+def _values(log: Sequence[GpuBlock]) -> list[torch.Tensor]:
+    """Return the values of the blocks that have any. This is no generator, because closing one can swallow Ctrl-C."""
+    return [block.values for block in log if block.values is not None]

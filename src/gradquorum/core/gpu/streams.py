@@ -4,34 +4,37 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import itertools
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar
 
 import numpy as np
 import torch
 from triton.runtime import driver
 
-from gradquorum.core.gpu.tensors import raising_memory_error
-
 T = TypeVar("T")
 
 _MAX_DROPPED = 64
+_ticks = itertools.count()
+"""Orders the launches and the waits of all threads."""
 
 
 class Stream:
     """A CUDA stream. Get one from `current_stream`, and compare by identity. A simulated GPU has one, always idle."""
 
-    __slots__ = ("cuda", "device")
+    __slots__ = ("cuda", "done_until")
 
     def __init__(self, device: torch.device) -> None:
-        self.device = device
         self.cuda = None if device.index is None else torch.cuda.current_stream(device)
+        self.done_until = -1
 
     def wait(self) -> None:
         """Block until the device has done all work on this stream."""
+        tick = next(_ticks)
         if self.cuda is not None:
             self.cuda.synchronize()
+        self.done_until = tick
 
 
 _streams: dict[tuple[int, int] | None, Stream] = {}
@@ -55,29 +58,16 @@ def using(streams: Iterable[Stream]) -> Iterator[None]:
 
 
 class Pending(Generic[T]):
-    """A result that needs the device's answer. `finish` returns it, but only after a wait for `stream`."""
-
-    __slots__ = ("finish", "stream")
+    """A result that `finish` returns once the device has done the work that is on `stream` now."""
 
     def __init__(self, stream: Stream, finish: Callable[[], T]) -> None:
-        self.stream, self.finish = stream, finish
+        self._stream, self._finish, self._tick = stream, finish, next(_ticks)
 
     def result(self) -> T:
-        """Wait, and finish."""
-        self.stream.wait()
-        return self.finish()
-
-
-@raising_memory_error
-def resolve(results: list[Any]) -> None:
-    """Replace each `Pending` in a list with its result. Wait only once for each device."""
-    finished = []
-    for i, result in enumerate(results):
-        if type(result) is Pending:
-            if result.stream not in finished:
-                result.stream.wait()
-                finished.append(result.stream)
-            results[i] = result.finish()
+        """Wait, unless a wait since the launch has done so, and finish."""
+        if self._stream.done_until < self._tick:
+            self._stream.wait()
+        return self._finish()
 
 
 class Mailbox:
