@@ -247,6 +247,21 @@ def test_read_on_a_busy_stream_does_not_delay_the_flush_for_other_streams(device
 
 
 @pytest.mark.cuda
+def test_lookup_on_a_stream_that_waits_for_the_step_sees_it(device):
+    def program(way):
+        model, optimizer = deferring(device, way)
+        ids, stream = torch.arange(ROWS, device=device), torch.cuda.Stream()
+        train(model, optimizer, [3], before_step=lambda: torch.cuda._sleep(20_000_000))
+        stream.wait_stream(torch.cuda.current_stream())
+        with torch.cuda.stream(stream), torch.no_grad():
+            return model[0](ids).cpu()
+
+    assert_like_pytorch(program, "sparsify", 3)
+
+
+@pytest.mark.cuda
+# PyTorch warns of any parameter that is used on two streams, also without gradquorum.
+@pytest.mark.filterwarnings("ignore:The AccumulateGrad node's stream does not match")
 def test_lookups_on_two_streams_add_up(device):
     def program(way):
         model, stream = new_model(device), torch.cuda.Stream()
