@@ -1,6 +1,5 @@
 """`string_ids` always computes XXH3-64, and accepts the common array and data frame types."""
 
-import sys
 
 import numpy as np
 import pytest
@@ -56,12 +55,6 @@ def test_ids_have_the_shape_of_the_input(shape):
 def test_invalid_input_is_rejected_with_its_position_or_a_fix(strings, words):
     with pytest.raises(gq.InvalidArgumentError, match=words):
         gq.string_ids(strings)
-
-
-def test_missing_xxhash_raises_with_an_install_hint(monkeypatch):
-    monkeypatch.setitem(sys.modules, "xxhash", None)
-    with pytest.raises(ModuleNotFoundError, match="pip install xxhash"):
-        gq.string_ids(["a"])
 
 
 COLUMNS = {

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
+from xxhash import xxh3_64_intdigest as hashed
 
 from gradquorum.api.argument_types import TensorLike
 from gradquorum.core.errors import InvalidArgumentError
@@ -19,8 +20,7 @@ def string_ids(strings: TensorLike | Iterable[object]) -> NDArray[np.int64]:
     """Hash each string to an id that is the same in every process, on every machine and in every release.
 
     The id is the XXH3-64 hash of the string's UTF-8 bytes with seed 0, interpreted as a signed integer, so programs in
-    other languages can compute it too. Among 100 million strings, the probability of any collision is 0.03 %. This
-    function requires the ``strings`` extra.
+    other languages can compute it too. Among 100 million strings, the probability of any collision is 0.03 %.
 
     Args:
         strings: a string, a (nested) list of strings, or a NumPy, pandas, Arrow or Polars array. Bytes are treated as
@@ -37,12 +37,6 @@ def string_ids(strings: TensorLike | Iterable[object]) -> NDArray[np.int64]:
         >>> gq.string_ids(["alice", "bob"]).tolist()
         [5593767425381308080, 1442208253991303397]
     """
-    try:
-        from xxhash import xxh3_64_intdigest as hashed
-    except ModuleNotFoundError as error:
-        raise ModuleNotFoundError(
-            "string_ids needs xxhash; install it with: pip install xxhash", name="xxhash"
-        ) from error
     array = _as_objects(strings)
     values = array.ravel().tolist()
     try:

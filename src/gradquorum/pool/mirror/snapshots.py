@@ -7,11 +7,12 @@ from collections.abc import Collection, Container
 import numpy as np
 
 from gradquorum.core.engine import hash_references
-from gradquorum.core.engine.checksums import SMALL_BYTES, checksum
+from gradquorum.core.engine.checksums import checksum
 from gradquorum.pool.generators import is_own_generator
 from gradquorum.pool.mirror.anatomy import SCALARS, Anatomy, Kind, attributes_of, items_in, without_scalars
 from gradquorum.pool.variables import holds
 
+_LARGE_BYTES = 1 << 18
 _MANY_ITEMS = 1 << 15
 _MANY_ARRAYS = 64
 """After this many arrays, the tiny ones are read together."""
@@ -139,7 +140,7 @@ class Snapshot:
         if len(self._summaries) >= _MANY_ARRAYS and kind is Kind.ARRAY and self._tiny_arrays.add(thing):
             return
         self._summaries.append((thing, kind, self._summary_of(thing, kind)))
-        self.is_large |= kind is not Kind.ARRAY or self._anatomy.num_bytes(thing) > SMALL_BYTES
+        self.is_large |= kind is not Kind.ARRAY or self._anatomy.num_bytes(thing) > _LARGE_BYTES
         if kind is not Kind.ARRAY and not self.has_generator:
             self.has_generator = holds(thing, is_own_generator, self._anatomy.rules)
 

@@ -9,7 +9,6 @@ differences, because late ones would add up and overshoot, for example to a nega
 from __future__ import annotations
 
 import contextlib
-import zlib
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -19,6 +18,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from gradquorum.api.parameters import Parameters
+from gradquorum.core.engine.checksums import checksum
 from gradquorum.core.errors import ClosedError, InvalidArgumentError
 from gradquorum.core.inputs.names import renamed
 from gradquorum.core.inputs.specs import LAST, DenseSpec
@@ -299,7 +299,7 @@ def _checksum(buffer: object) -> int | None:
         return None
     if buffer.is_sparse:
         buffer = buffer.coalesce().values()
-    return zlib.crc32(bytes_of(buffer).data) if has_plain_values(buffer) and buffer.numel() else None
+    return checksum(bytes_of(buffer)) if has_plain_values(buffer) and buffer.numel() else None
 
 
 def watch_constants(replica: nn.Module, layers: DenseLayers, members: Iterable[Place]) -> None:
