@@ -117,12 +117,19 @@ def restoring_globals() -> Iterator[None]:
     """Return a context manager that restores the states of the libraries' global generators on exit."""
     with contextlib.ExitStack() as stack:
         stack.callback(random.setstate, random.getstate())
-        stack.callback(np.random.set_state, np.random.get_state())
+        stack.callback(np.random.set_state, _state_of_numpy())
         if (torch := sys.modules.get("torch")) is not None:
             stack.callback(torch.set_rng_state, torch.get_rng_state())
             if _has_cuda():
                 stack.callback(_restorer_of_cuda())
         yield
+
+
+def _state_of_numpy() -> dict[str, object]:
+    state = np.random.get_state(legacy=False)
+    if state["bit_generator"] == "MT19937":  # NumPy sets this key ten times as fast from a list.
+        state["state"]["key"] = state["state"]["key"].tolist()
+    return cast(dict[str, object], state)
 
 
 @functools.cache

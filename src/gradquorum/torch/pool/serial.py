@@ -50,7 +50,8 @@ class SerialJob:
 
     def _caches_a_graph(self) -> bool:
         """Return whether the model holds a tensor with a graph. The step's next batch may use that graph again."""
-        return any(any(map(has_graph, vars(module).values())) for module in self._model.modules.values())
+        values = [value for module in self._model.modules.values() for value in vars(module).values()]
+        return any(issubclass(kind, Tensor) for kind in set(map(type, values))) and any(map(has_graph, values))
 
 
 def add_gradients(sums: dict[str, Tensor], gradients: Mapping[str, Tensor]) -> None:
