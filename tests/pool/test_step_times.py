@@ -48,6 +48,7 @@ def test_stats_time_each_phase_and_exclude_the_time_between_loops(prefetch):
                     break
     found = pickle.loads(pickle.dumps(pool.stats()))
     assert found.seconds == {"loader": 4, "computing": 80, "moving": 8, "body": 8}
+    assert pool.step == (3 if prefetch else 5)
     assert (found.num_steps, dict(found)) == (1 if prefetch else 2, {})
     assert "80%" in str(found)
     assert "in a step, at most 5.0" in str(found)

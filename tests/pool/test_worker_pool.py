@@ -3,6 +3,7 @@
 import contextlib
 import importlib
 import os
+import queue
 import random
 import signal
 import subprocess
@@ -315,6 +316,15 @@ def test_invalid_apply_raises_and_leaves_no_gradient(pool, group, gradient_of, b
     with pytest.raises(gq.InvalidArgumentError, match=words):
         rows_of(pool, group, gradient_of, batches, **options)
     assert group.num_accumulated() == 0
+
+
+def test_function_that_cannot_be_pickled_runs_in_the_chief(server):
+    gradients = queue.SimpleQueue()
+    gradients.put(one_row(7))
+    with server.group(MEMBERS, **OPTIONS) as group, gq.WorkerPool(group, 1) as pool:
+        next(pool.apply(gradients.get, [False]))
+        assert group.take(1, timeout=0)["emb"].indices.tolist() == [7]
+        assert pool.stats().num_steps_in_chief == 1
 
 
 def test_error_names_the_module_that_workers_cannot_import(pool, monkeypatch):

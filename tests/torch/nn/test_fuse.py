@@ -239,6 +239,15 @@ def ids_of_its_gradient(model, ids):
 
 
 @pytest.mark.linux
+def test_pool_without_workers_uses_the_model_as_it_is():
+    for model in twins():
+        expected = ids_of_its_gradient(model, IDS)[1]
+        with gqt.WorkerPool(model, 0) as pool:
+            assert [step.outputs for step in pool.backward(ids_of_its_gradient, [IDS])] == [[expected]]
+        assert ids_of_its_gradient(model, IDS)[1] == expected
+
+
+@pytest.mark.linux
 def test_pool_workers_are_fused_even_if_the_model_is_not():
     for model in twins():
         hooks = dict(model._forward_hooks)

@@ -19,6 +19,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from gradquorum.pool.generators import seeding
 from gradquorum.pool.mirror import costs
 from tests.manual import block
 from tests.pool.support import living, shared_files
@@ -494,11 +495,14 @@ OUTSIDE = nn.Linear(1, 1)
     ],
 )
 def test_bad_loss_or_batch_is_rejected_and_leaves_the_model_unchanged(pool_for, loss_of, batch, words):
-    model = Net().train(pool_for.has_workers)  # Without workers, the failed batch updates the model's statistics.
-    before, model.scale.grad = copy.deepcopy(model.state_dict()), torch.tensor(7.0)
+    model = Net()
+    expected, model.scale.grad = copy.deepcopy(model), torch.tensor(7.0)
+    if not pool_for.has_workers and batch is BATCHES[0]:  # As in a plain loop, the call updates the statistics.
+        with seeding((0, 0, 0), ()):
+            loss_of(expected, batch)
     with pytest.raises(gq.InvalidArgumentError, match=words):
         next(pool_for(model).backward(loss_of, [batch]))
-    torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
+    torch.testing.assert_close(model.state_dict(), expected.state_dict(), rtol=0, atol=0)
     assert model.scale.grad == 7
 
 
