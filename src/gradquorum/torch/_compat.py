@@ -376,6 +376,8 @@ class DynamoPlaces(NamedTuple):
     call_backend: tuple[object, str]
     check_limit: tuple[object, str]
     """Returns whether a function has been compiled too often."""
+    trace_backward: tuple[object, str]
+    """Compiled autograd starts here."""
 
 
 class VariableBuilder(Protocol):
@@ -395,6 +397,7 @@ def dynamo_places() -> DynamoPlaces | None:
         (builder, "infer_subclass_type"),
         (graph_constructor()[0], "call_user_compiler"),
         (_first("_dynamo.convert_frame"), "exceeds_recompile_limit"),
+        (_first("_dynamo.compiled_autograd.AutogradCompilerInstance"), "__init__"),
     )
     return places if all(hasattr(*place) for place in places) else None
 

@@ -269,13 +269,30 @@ def test_lookup_sees_an_earlier_write_through_a_state_dict():
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
-def test_compiled_autograd_gets_the_whole_table_in_one_graph():
+def test_compiled_autograd_gets_the_whole_table_in_one_graph(monkeypatch):
+    monkeypatch.setattr("gradquorum.torch.weights.compiling._has_precompiled", False)
     model, plain = gqt.sparsify(Model()), Model()
     compiler = torch.compile(backend="aot_eager", fullgraph=True)
     with torch._dynamo.compiled_autograd._enable(compiler):
         compiler(model)(IDS).backward()
     plain(IDS).backward()
     torch.testing.assert_close(model.weight.grad, plain.weight.grad)
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_table_stays_plain_if_only_the_backward_pass_is_compiled(monkeypatch):
+    monkeypatch.setattr("gradquorum.torch.weights.compiling._has_precompiled", False)
+    compiler = torch.compile(backend="aot_eager", fullgraph=True)
+    table = nn.Embedding(ROWS, 8)
+    optimizer = torch.optim.Adam(table.parameters())
+    with gqt.enable(quiet=True):
+        for _ in range(3):
+            optimizer.zero_grad()
+            loss = table(IDS).sum()
+            with torch._dynamo.compiled_autograd._enable(compiler):
+                loss.backward()
+            optimizer.step()
+        assert "compiled autograd" in str(gqt.explain())
 
 
 def test_takeovers_do_not_use_up_the_limit_on_recompilations():

@@ -27,7 +27,7 @@ from gradquorum.torch.weights.state_dicts import swap_untracked
 from gradquorum.torch.weights.swapping import is_accumulator_kept, run_with_predecessors
 from gradquorum.torch.weights.watched import Attributes
 
-IS_PRECOMPILED = "the program has compiled code that needs plain tables, as from aot_compile"
+IS_PRECOMPILED = "the program has compiled code that needs plain tables, as from aot_compile or compiled autograd"
 
 
 class AdoptedTables:

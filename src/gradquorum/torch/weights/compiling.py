@@ -46,6 +46,7 @@ def watch_compiler(user: Patches) -> None:
         _patches.wrap(*places.subclass_of, _subclass_of)
         _patches.wrap(*places.call_backend, _call_backend)
         _patches.wrap(*places.check_limit, _check_limit)
+        _patches.precede(*places.trace_backward, _note_precompiling)
         precede_exports(_patches, _note_precompiling)
         if torch.__version__ < "2.16":  # These releases would miss a table's new class, and keep its dense graph.
             _patches.enter_context(_compat.dynamo_config().patch(skip_tensor_guards_with_matching_dict_tags=False))
@@ -65,7 +66,7 @@ def _note_precompiling() -> None:
 
 
 def needs_plain_tables() -> bool:
-    """Return whether there may be compiled code that runs without this module, and reads a table's memory."""
+    """Return whether compiled code may read a table's memory without this module, or trace our backward passes."""
     return _has_precompiled or (_compat.has_compiled() and _compat.dynamo_places() is None)
 
 

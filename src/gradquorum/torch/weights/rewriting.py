@@ -135,7 +135,7 @@ def _look_up(weight: Tensor, given: dict[str, Any], link: Proxy, number: int) ->
     if given.get("is_index"):
         ids = torch.where(ids < 0, ids + num_rows, ids)
     options = padding_idx, bool(given.get("sparse")), number
-    rows: Tensor = torch.ops.gradquorum.read_rows.default(link, ids, width, weight.dtype, *options)
+    rows: Tensor = torch.ops.gradquorum.look_up.default(link, ids, width, weight.dtype, *options)
     if "mode" not in given:
         return rows
     bags = Bags(given["offsets"], given["per_sample_weights"], given["mode"], given["include_last_offset"])

@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import operator
 import weakref
+from collections.abc import Callable
 from typing import Protocol
 
 import torch
@@ -20,6 +21,10 @@ from gradquorum.torch.kernels.choice import kernels_on
 from gradquorum.torch.tensors import not_compiled
 from gradquorum.torch.weights.row_lookups import Lookup
 from gradquorum.torch.weights.watched import Watched
+
+
+_Options = tuple[int | None, bool, int]
+"""A lookup's `padding_idx`, whether its gradient is sparse, and its number."""
 
 
 class _Gradients(list[Tensor]):
@@ -50,7 +55,7 @@ class _Context(Protocol):
     """The attributes that we use of autograd's contexts."""
 
     table: _Table
-    options: tuple[int | None, bool, int]
+    options: _Options
     saved_tensors: tuple[Tensor, ...]
 
     def save_for_backward(self, *tensors: Tensor) -> None: ...
@@ -70,14 +75,18 @@ class _Link(torch.autograd.Function):
         return functools.reduce(operator.add, taken) if taken else None, None
 
 
+_record_link: Callable[[Tensor, _Table], Tensor] = super(torch.autograd.Function, _Link).apply
+"""`_Link.apply` without its slow setup for `torch.func`, whose transforms get no links."""
+
+
 def link_to(weight: Tensor) -> tuple[Tensor, object]:
     """Return a link to a table, and an object to keep for as long as a graph runs with that link."""
-    with _compat.unguarded(), torch.enable_grad():  # The graph may enable gradients itself.
-        table = _tables.get(id(weight)) or _tables.setdefault(id(weight), _Table(weight))
-        return _Link.apply(weight, table), table
+    table = _tables.get(id(weight)) or _tables.setdefault(id(weight), _Table(weight))
+    with _compat.unguarded(), torch.set_grad_enabled(True):  # The graph may enable gradients itself.
+        return _record_link(weight, table), table
 
 
-def _read_rows(link: Tensor, ids: Tensor, width: int, dtype: torch.dtype, *_: object) -> Tensor:
+def _read_rows(link: Tensor, ids: Tensor, width: int, dtype: torch.dtype) -> Tensor:
     weight = _tables[int(link)].weight
     if not isinstance(weight, Watched):  # The table was unsparsified after the graph had begun.
         return torch.embedding(weight, ids)
@@ -92,21 +101,29 @@ def _set_aside(link: Tensor, ids: Tensor, grad: Tensor, padding_idx: int | None,
     return torch.zeros_like(link)
 
 
-def _save(
-    ctx: _Context, inputs: tuple[Tensor, Tensor, int, torch.dtype, int | None, bool, int], output: Tensor
-) -> None:
-    ctx.save_for_backward(*inputs[:2])
-    ctx.options = inputs[4:]
+class _Rows(torch.autograd.Function):
+    """The compiler traces through this, so that its graphs have only operators without a slow kernel for autograd."""
+
+    @staticmethod
+    def forward(ctx: _Context, link: Tensor, ids: Tensor, width: int, dtype: torch.dtype, options: _Options) -> Tensor:
+        ctx.save_for_backward(link, ids)
+        ctx.options = options
+        rows: Tensor = torch.ops.gradquorum.read_rows(link, ids, width, dtype)
+        return rows
+
+    @staticmethod
+    def backward(ctx: _Context, grad: Tensor) -> tuple[Tensor | None, ...]:
+        # An operator would cut the graph of a second derivative, which only an eager backend can ask for.
+        set_aside = _set_aside if grad.requires_grad and not _compat.is_simulated() else torch.ops.gradquorum.set_aside
+        link, ids = ctx.saved_tensors
+        return set_aside(link, ids, grad, *ctx.options), None, None, None, None
 
 
-def _backward(ctx: _Context, grad: Tensor) -> tuple[Tensor | None, ...]:
-    # An operator would cut the graph of a second derivative, which only an eager backend can ask for.
-    set_aside = _set_aside if grad.requires_grad and not _compat.is_simulated() else torch.ops.gradquorum.set_aside
-    link, ids = ctx.saved_tensors
-    return set_aside(link, ids, grad, *ctx.options), *[None] * 6
+def _look_up(link: Tensor, ids: Tensor, width: int, dtype: torch.dtype, *options: object) -> Tensor:
+    return _Rows.apply(link, ids, width, dtype, options)
 
 
-def _fake_rows(link: Tensor, ids: Tensor, width: int, dtype: torch.dtype, *_: object) -> Tensor:
+def _fake_rows(link: Tensor, ids: Tensor, width: int, dtype: torch.dtype) -> Tensor:
     return ids.new_empty((*ids.shape, width), dtype=dtype)
 
 
@@ -120,12 +137,13 @@ def register_operators() -> torch.library.Library:
     library = torch.library.Library("gradquorum", "FRAGMENT")
     # `number` differs between a graph's lookups. Otherwise the compiler would merge two equal calls of `set_aside`.
     options = "int? padding_idx, bool is_sparse, int number"
+    rows = "Tensor link, Tensor ids, int width, ScalarType dtype"
+    library.impl(library.define(f"look_up({rows}, {options}) -> Tensor"), _look_up, "CompositeImplicitAutograd")
     for schema, function, fake in (
-        (f"read_rows(Tensor link, Tensor ids, int width, ScalarType dtype, {options})", _read_rows, _fake_rows),
+        (f"read_rows({rows})", _read_rows, _fake_rows),
         (f"set_aside(Tensor link, Tensor ids, Tensor grad, {options})", _set_aside, _fake_zero),
     ):
         name = library.define(f"{schema} -> Tensor", tags=[torch.Tag.cudagraph_unsafe])
         library.impl(name, torch.compiler.disable(function), "CompositeExplicitAutograd")
         torch.library.register_fake(f"gradquorum::{name}", fake, lib=library)
-    torch.library.register_autograd("gradquorum::read_rows", _backward, setup_context=_save, lib=library)
     return library
