@@ -175,9 +175,9 @@ class SparseReducer(_Member):
 
     @raising_memory_error
     def compact(self, log: Sequence[GpuBlock]) -> GpuBlock | Pending[GpuBlock]:
-        if not (values := _values(log)):
+        if not _values(log):
             return self._summed(log)
-        pending = self._sum(log, (_width(values[0]),), self._accumulate, 1.0, self._is_weighted)
+        pending = self._sum(log, (_width(log),), self._accumulate, 1.0, self._is_weighted)
 
         def finish() -> GpuBlock:
             ids, rows, counts = pending.result()
@@ -192,7 +192,7 @@ class SparseReducer(_Member):
             return 0
         least = max((block.counts.numel() for block in log if block.counts is not None), default=1)
         estimate = Sketch.union(block.sketch for block in log).estimate()
-        return min(max(estimate, least), sum(map(len, values))) * (8 + _width(values[0]) * self._element_bytes)
+        return min(max(estimate, least), sum(map(len, values))) * (8 + _width(log) * self._element_bytes)
 
     @raising_memory_error
     def export_block(self, block: GpuBlock) -> SparseParts:
@@ -219,7 +219,7 @@ class SparseReducer(_Member):
 
     def _coalesced(self, block: GpuBlock) -> Sums:
         """Sort one block, and sum its repeats. Its weight is not applied."""
-        return self._sum([block], (_width(_values([block])[0]),), self._accumulate, 1.0, is_weighted=False).result()
+        return self._sum([block], (_width([block]),), self._accumulate, 1.0, is_weighted=False).result()
 
     def _sum(
         self, log: Sequence[GpuBlock], row_shape: tuple[int, ...], dtype: torch.dtype, divisor: float, is_weighted: bool
@@ -316,8 +316,8 @@ def _decline() -> NoReturn:
     raise IndexError("an id is out of range")
 
 
-def _width(rows: torch.Tensor) -> int:
-    return math.prod(rows.shape[1:])
+def _width(log: Sequence[GpuBlock]) -> int:
+    return math.prod(_values(log)[0].shape[1:])
 
 
 def _values(log: Sequence[GpuBlock]) -> list[torch.Tensor]:
