@@ -78,6 +78,8 @@ def test_bad_assignment_changes_nothing():
 def test_initializers_draw_pytorchs_distributions_on_any_number_of_ranks():
     initializers = [
         lambda table: table.weight.data.normal_(1, 2),
+        lambda table: table.weight.data.uniform_(-0.1, to=0.1),
+        lambda table: table.weight.data.uniform_(**{"from": 2, "to": 3}),
         lambda table: nn.init.kaiming_uniform_(table.weight, 2),
         lambda table: nn.init.kaiming_uniform_(table.weight, mode="fan_out"),
         lambda table: nn.init.kaiming_normal_(table.weight),

@@ -60,13 +60,13 @@ def _kaiming_uniform(tensor: Tensor, a: float, mode: str, nonlinearity: Any) -> 
 
 _INITIALIZERS: dict[str, Callable[..., Initializer]] = {
     "normal_": lambda tensor, mean=0.0, std=1.0: Normal(mean, std),
-    "uniform_": lambda tensor, a=0.0, b=1.0: Uniform(a, b),
+    "uniform_": lambda tensor, a=0.0, b=1.0, **bounds: Uniform(bounds.get("from", a), bounds.get("to", b)),
     "constant_": lambda tensor, val: Uniform(val, val),
     "zero_": lambda tensor: Uniform(0, 0),
     "kaiming_uniform_": _kaiming_uniform,
     _compat.TRUNCATED_NORMAL: _truncated_normal,
 }
-"""The functions behind `nn.init`, with PyTorch's names for their arguments."""
+"""The functions behind `nn.init` and the methods of a tensor, with PyTorch's names for their arguments."""
 
 
 class Drawing(NamedTuple):
