@@ -49,6 +49,8 @@ def patch_bypasses() -> None:
         patches.rebind(SWAP_TENSORS)  # See `swap_untracked`.
         patches.wrap(Parameter, "__new__", _make_parameter)
         patches.callback(_compat.watch_data_assignments(_before_assignment))
+        _compat.FOREACH_TYPES.append(TableGradient)
+        patches.callback(_compat.FOREACH_TYPES.remove, TableGradient)
         _patches = patches.pop_all()
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Callable, Sequence
-from typing import Any, Self, SupportsIndex, TypeGuard
+from typing import Any, NamedTuple, Self, SupportsIndex, TypeGuard
 
 import numpy as np
 import torch
@@ -18,6 +18,7 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.system.forks import at_fork
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.torch import _compat
+from gradquorum.torch.kernels.choice import kernels_on
 from gradquorum.torch.weights.addresses import ADDRESSES, STORAGES, give_out, is_handed_out
 from gradquorum.torch.weights.base import READ_MEMORY, TransparentTensorMeta, name_of, replaced, user_call_site
 from gradquorum.torch.weights.row_operations import (
@@ -62,6 +63,14 @@ class _Content:
     """
     needed_at: str | None = None
     """The line of user code that needed the dense values. `gradquorum run` reports it at exit."""
+
+
+class _Unmerged(NamedTuple):
+    """The ids and the gradients of several lookups. The ids may repeat, and may include `padding`."""
+
+    ids: list[Tensor]
+    rows: list[Tensor]
+    padding: int | None
 
 
 class RowGradient(AbstractRowGradient):
@@ -188,10 +197,29 @@ class KeyedGradient(RowGradient):
 class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
     """The `.grad` of a sparsified table. It behaves like a dense tensor, but builds dense values only on demand."""
 
+    _unmerged: _Unmerged | None = None
+
     @classmethod
     def of(cls, ids: Tensor, rows: Tensor, shape: Sequence[int]) -> Self:
         """Return a gradient that is zero except in the given rows. It takes ownership of the rows."""
         return cls._holding(_Content(ids, rows), shape)
+
+    @classmethod
+    def unmerged(cls, ids: list[Tensor], rows: list[Tensor], shape: Sequence[int], padding: int | None) -> Self:
+        """Like `of`, for the ids of lookups. The first read merges them, so a sum of such gradients sorts once."""
+        self = _compat.make_wrapper_subclass(cls, shape, dtype=rows[0].dtype, device=rows[0].device)
+        self._unmerged = _Unmerged(ids, rows, padding)
+        return self
+
+    @functools.cached_property
+    def content(self) -> _Content:
+        """The storage. Only an unmerged gradient gets here, because any other has an attribute of this name."""
+        with _lock, torch.inference_mode(False), _compat.undispatched():
+            if (parts := self._unmerged) is not None:
+                ids, rows = (one[0] if len(one) == 1 else torch.cat(one) for one in (parts.ids, parts.rows))
+                self.content = _Content(*kernels_on(ids).merge_rows(ids, rows, len(self), parts.padding))
+                self._unmerged = None
+            return self.content
 
     @classmethod
     def around(cls, dense: Tensor) -> Self:
@@ -207,6 +235,8 @@ class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
             if content.dense is None:
                 content.dense = self.rows.new_zeros(self.shape).index_copy_(0, *self.stored)
                 content.needed_at = user_call_site()
+            elif not any(content.dense.stride()):  # It has stored a single NaN.
+                content.dense = content.dense.contiguous()
             return content.dense.detach()
 
     @property
@@ -216,6 +246,7 @@ class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
 
     @data.setter
     def data(self, data: Tensor) -> None:
+        self._unmerged = None
         if has_rows(data) and (data.shape, data.dtype, data.device) == (self.shape, self.dtype, self.device):
             self.content = data.content
             return
@@ -243,7 +274,18 @@ class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
 
     def _on_rows(self, call: Call) -> Tensor | None:
         with _lock:
+            if call.operator is _ADD and not call.kwargs and (total := self._joined(call.others[0])) is not None:
+                return total
             return super()._on_rows(call)
+
+    def _joined(self, other: Tensor) -> Self | None:
+        """Return the unmerged sum of two unmerged gradients of one table, or None for any other operands."""
+        first, second = self._unmerged, getattr(other, "_unmerged", None)
+        if first is None or second is None or first.padding != second.padding:
+            return None
+        if (self.shape, self.dtype, self.device) != (other.shape, other.dtype, other.device):
+            return None
+        return self.unmerged(first.ids + second.ids, first.rows + second.rows, self.shape, first.padding)
 
     def _allows(self, call: Call, operands: Sequence[Self], of_other_rows: Tensor | None) -> bool:
         kind, content = call.kind, self.content
@@ -273,6 +315,11 @@ class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
             if has_rows(grad) and _is_dense_like(total, grad):
                 add = total.index_add if name == "add" else total.index_add_
                 return add(0, *grad.stored)
+        if name == "mul_" and has_rows(args[0]) and _is_nan(args[1]):  # Clipping does this after an overflow.
+            with _lock, torch.inference_mode(False):
+                args[0].content.dense = args[0].rows.new_full((), torch.nan).expand(args[0].shape)
+                args[0].content.needed_at = user_call_site()
+            return args[0]
         if name == "mean" and not kwargs and len(args) == 1 and has_rows(args[0]):
             return args[0].rows.sum() / args[0].numel()
         if name == "_amp_foreach_non_finite_check_and_unscale_" and args[2].isfinite():
@@ -290,6 +337,11 @@ class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
 
 
 _DATA: Any = Tensor.data
+_ADD = torch.ops.aten.add.Tensor
+
+
+def _is_nan(factor: Tensor | float) -> bool:
+    return not getattr(factor, "ndim", 0) and bool(factor != factor)
 
 
 def _is_dense_like(thing: object, grad: Tensor) -> bool:

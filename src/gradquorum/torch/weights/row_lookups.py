@@ -29,6 +29,9 @@ from gradquorum.torch.tensors import as_sparse, not_compiled, take_saved
 from gradquorum.torch.weights.gradients import TableGradient
 from gradquorum.torch.weights.lookups import as_bags, check_bounds, has_one_id_per_bag, pool_rows
 
+_MOST_COPIED = 1 << 16
+"""On the CPU, copying a lookup's gradient with more elements than this costs more than the sorts that it would save."""
+
 
 def _lookup_of(weight: Any, ids: object, *, is_index: bool = False) -> Lookup | None:
     """Return a lookup with a copy of the ids, or None if it is unsupported.
@@ -314,7 +317,7 @@ class Lookup:
         strided: Tensor = weight.memory()[self.strided_like]  # Strides affect later results, such as a dropout mask.
         return strided.copy_(rows)
 
-    def gradient(self, grad: Tensor, shape: torch.Size) -> Tensor:
+    def gradient(self, grad: Tensor, shape: torch.Size, *, is_only_lookup: bool = False) -> Tensor:
         """Return the gradient of a table of this shape, given that of the rows."""
         ids, rows = self.ids, grad
         if grad.ndim != 2 or grad.layout is not torch.strided:
@@ -324,6 +327,9 @@ class Lookup:
         padding = None if self.padding_idx is None else self.padding_idx % shape[0]
         # Autograd forgets that a sparse gradient is coalesced. On a GPU, the step could not find that out cheaply.
         merges = is_plain and not self.is_merged and not (self.is_sparse and self.kernels.is_gpu)
+        if merges and not (is_only_lookup or self.is_sparse) and (self.kernels.is_gpu or rows.numel() <= _MOST_COPIED):
+            # The caller may reuse the memory of both tensors before the merge.
+            return TableGradient.unmerged([ids.ravel().clone()], [rows.clone()], shape, padding)
         if merges:
             ids, rows = self.kernels.merge_rows(ids, rows, shape[0], padding)
         else:
@@ -347,17 +353,18 @@ class _Rows(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, weight: Any, lookup: Lookup) -> Tensor:
-        ctx.saved = lookup, weight.shape
+        ctx.saved = lookup, weight.shape, weight.deferred.reads.add_sibling()
         ctx.set_materialize_grads(False)
         return lookup.read(weight)
 
     @staticmethod
     @not_compiled
     def backward(ctx: Any, grad: Tensor | None) -> tuple[Tensor | None, None]:
-        lookup, shape = take_saved(ctx)
+        lookup, shape, siblings = take_saved(ctx)
+        siblings.is_complete = True
         if grad is None:  # The loss does not use these rows. Zeros would make an optimizer update the table.
             return None, None
-        return lookup.gradient(grad, shape), None
+        return lookup.gradient(grad, shape, is_only_lookup=siblings.count == 1), None
 
 
 _record_rows: Callable[[Tensor, Lookup], Tensor] = super(torch.autograd.Function, _Rows).apply

@@ -103,8 +103,7 @@ class AbstractRowGradient(Tensor):
             )  # This is a fast path, as autograd detaches each new `.grad`.
         name, kwargs = name_of(operator), kwargs or {}
         if name in _ONE_BY_ONE and not kwargs and not any(isinstance(one, list) for one in args[1:]):
-            results = [_ONE_BY_ONE[name](one, *args[1:]) for one in args[0]]
-            return None if name.endswith("_") else results
+            return _for_each(operator, *args)
         if args and type(args[0]) is cls and "out" not in kwargs:
             result = cls._on_rows(args[0], Call(operator, name.removesuffix("_"), args[1:], kwargs))
             if result is not None:
@@ -173,6 +172,18 @@ class AbstractRowGradient(Tensor):
             else:
                 values = rows.values
         return call.operator(values, *call.others, **call.kwargs)
+
+
+def _for_each(
+    operator: Callable[..., list[Tensor] | None], tensors: Sequence[Tensor], *others: object
+) -> list[Tensor] | None:
+    """Run a ``foreach`` operator: once for all plain tensors, and once for each of the rest."""
+    plain = [one for one in tensors if type(one) is Tensor]
+    name = name_of(operator)
+    results = {id(one): _ONE_BY_ONE[name](one, *others) for one in tensors if type(one) is not Tensor}
+    if plain and (of_plain := operator(plain, *others)):
+        results.update(zip(map(id, plain), of_plain, strict=True))
+    return None if name.endswith("_") else [results[id(one)] for one in tensors]
 
 
 def second_derivative_error() -> InvalidArgumentError:
