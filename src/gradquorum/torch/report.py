@@ -32,8 +32,8 @@ _IS_BARE = (
     "Call gradquorum.torch.sparsify(parameter) before you wrap the model"
 )
 _NO_TABLE = (
-    "no embedding table was recognized; we look for a large float32 or float64 matrix outside FSDP, in an optimizer of "
-    "torch.optim, whose gradient touches only some rows"
+    "no embedding table was recognized; we look for a large matrix outside FSDP, in an optimizer of torch.optim, "
+    "whose gradient touches only some rows"
 )
 _NO_STEP = f"no step was seen of {notes.SUPPORTED_OPTIMIZERS}"
 _NO_STEP_BESIDE_RAY = f"{_NO_STEP}; if Ray's workers train, call gradquorum.torch.enable() and print explain() there"
@@ -284,6 +284,8 @@ class Ledger:
         """Reset all counts."""
         self.counts: dict[tuple[str, tuple[int, ...]], list[_Counts]] = defaultdict(list)
         self.has_stepped = False
+        self.why_no_table: str | None = None
+        """The latest known cause that keeps a table out of `counts`."""
         self.num_clears += 1
         self.why_no_exchange: str | None = None
         self.traffic = _Traffic()
@@ -334,13 +336,15 @@ class Ledger:
         """Return the likeliest reason why no step of a fixed-size table was counted."""
         if self.failure:
             return f"gradquorum could not be enabled: {self.failure}"
+        if self.why_no_table:
+            return self.why_no_table
         if self.counts:
             return "only keyed tables were updated"
         if self.has_stepped:
             return _NO_TABLE
         if self.is_enabled:
             return _NO_STEP_BESIDE_RAY if "ray" in sys.modules else _NO_STEP
-        return "no sparsified table has been updated; call sparsify(model) or enable()"
+        return "gradquorum.torch.optim has updated no sparsified table, and enable() is off"
 
 
 ledger = Ledger()

@@ -247,6 +247,50 @@ def test_growing_table_is_reported_as_one_table():
     assert report.touched_share == pytest.approx(4 / (1.5 * ROWS))
 
 
+@pytest.mark.parametrize(
+    ("convert", "cause"),
+    [(torch.Tensor.bfloat16, "it is torch.bfloat16"), (lambda weight: weight.T.contiguous().T, "it is not contiguous")],
+)
+def test_table_that_the_kernels_cannot_take_trains_as_in_pytorch_and_is_named(convert, cause):
+    def program():
+        model = make()[:1]
+        model[0].weight.data = convert(model[0].weight.data)
+        train(model, torch.optim.AdamW(model.parameters()))
+        return model.state_dict()
+
+    (table,) = check_same(program, rtol=0, atol=0)
+    assert (table.name, table.num_steps, table.num_fused_steps) == ("0.weight", 5, 0) and cause in table.reason
+
+
+@pytest.mark.parametrize("optim", [torch.optim, gqt.optim])
+def test_frozen_table_is_named_after_its_model_is_gone(optim):
+    gqt.enable(quiet=True)
+    model = nn.Sequential(nn.Embedding(ROWS, 64).requires_grad_(False), nn.Linear(64, 1))
+    train(model, optim.AdamW(model[1].parameters()))
+    del model
+    assert gqt.explain().reason == "0.weight is frozen"
+
+
+def test_report_names_a_table_that_sparsify_has_skipped():
+    model = gqt.sparsify(make().bfloat16())
+    train(model, gqt.optim.AdamW(model.parameters()))
+    assert "0.weight" in gqt.explain().reason and "torch.bfloat16" in gqt.explain().reason
+
+
+class Lion(torch.optim.Optimizer):
+    @torch.no_grad()
+    def step(self):
+        for one in self.param_groups[0]["params"]:
+            one.sub_(one.grad.sign())
+
+
+@pytest.mark.parametrize("build", [lambda parameters: Lion(parameters, {}), torch.optim.RMSprop])
+def test_report_names_another_optimizer_of_a_sparsified_table(build):
+    model = gqt.sparsify(make())
+    train(model, optimizer := build(model.parameters()))
+    assert type(optimizer).__name__ in gqt.explain().reason and "sparsify" not in gqt.explain().reason
+
+
 def test_report_does_not_deny_a_table_that_it_cannot_recognize():
     gqt.enable(quiet=True)
     table = nn.Parameter(torch.ones(ROWS, 2, 2))

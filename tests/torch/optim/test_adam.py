@@ -239,13 +239,13 @@ def test_weight_decay_leaves_no_subnormal_weight_in_a_small_parameter(name, num_
 
 
 @pytest.mark.parametrize("num_rows", [1 << 16, 1 << 18])
-def test_parameter_in_misaligned_memory_is_updated(name, num_rows):
-    memory = torch.frombuffer(bytearray(4 * num_rows + 1), dtype=torch.float32, offset=1)
-    weights = torch.nn.Parameter(memory.view(-1, 1)), torch.nn.Parameter(torch.zeros(num_rows, 1))
-    for weight in weights:
-        weight.grad = torch.linspace(-1, 1, num_rows)[:, None]
-        getattr(optim, name)([weight], weight_decay=0.1).step()
-    assert weights[0].any() and torch.equal(*weights)
+def test_parameter_in_a_misaligned_buffer_is_updated_there_by_pytorch(name, num_rows):
+    buffer = bytearray(4 * num_rows + 1)
+    weights = torch.frombuffer(buffer, dtype=torch.float32, offset=1), torch.zeros(num_rows)
+    for module, weight in zip((optim, torch.optim), weights, strict=True):
+        weight.grad = torch.linspace(-1, 1, num_rows)
+        getattr(module, name)([weight], weight_decay=0.1).step()
+    assert any(buffer) and torch.equal(*weights)
 
 
 @pytest.mark.skipif(gq.engine_name != "native", reason="needs the native engine")

@@ -6,7 +6,7 @@ An optimizer does not know its model, so the modules are found by scanning the h
 from __future__ import annotations
 
 import weakref
-from collections.abc import Sequence, Set
+from collections.abc import Iterable, Sequence, Set
 from typing import NamedTuple
 
 import torch
@@ -94,13 +94,16 @@ class TableFinder:
         return roles
 
     def _known_owners(self) -> dict[int, list[Owner]]:
-        """Return the owners of each parameter and module, by its `id`."""
-        owners: dict[int, list[Owner]] = {}
-        for reference in self._modules:
-            if (module := reference()) is not None:
-                for name, member in _compat.own_members(module):
-                    owners.setdefault(id(member), []).append((module, name))
-        return owners
+        return owners_in(module for reference in self._modules if (module := reference()) is not None)
+
+
+def owners_in(modules: Iterable[nn.Module]) -> dict[int, list[Owner]]:
+    """Return the owners of each parameter and submodule of these modules, by its `id`."""
+    owners: dict[int, list[Owner]] = {}
+    for module in modules:
+        for name, member in _compat.own_members(module):
+            owners.setdefault(id(member), []).append((module, name))
+    return owners
 
 
 def _is_tall(weight: Tensor) -> bool:
@@ -127,7 +130,7 @@ def _is_table(weight: Tensor, touched_share: float, role: _Role | None) -> bool:
 def _role_of(weight: Tensor, owners: dict[int, list[Owner]]) -> _Role:
     modules = [module for module, _ in owners.get(id(weight), [])]
     is_embedding = any(isinstance(one, EMBEDDINGS) for one in modules)
-    return _Role(_name_of(weight, owners), is_embedding, any(map(_is_other_layer, modules)))
+    return _Role(path_of(weight, owners), is_embedding, any(map(_is_other_layer, modules)))
 
 
 def _touched_share(weight: Tensor) -> float | None:
@@ -151,7 +154,7 @@ def _is_other_layer(module: nn.Module) -> bool:
     return kinds[0] not in (*_CONTAINERS, *EMBEDDINGS)
 
 
-def _name_of(weight: Tensor, owners: dict[int, list[Owner]]) -> str:
+def path_of(weight: Tensor, owners: dict[int, list[Owner]]) -> str:
     """Return a parameter's dotted path from a root module. If there are several, prefer one through an embedding."""
     path: dict[int, str] = {}
     member: object = weight

@@ -23,6 +23,7 @@ from torch.optim.sgd import SGD
 from torch.optim.sparse_adam import SparseAdam
 
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.system.heap import live_instances
 from gradquorum.core.system.imports import when_imported
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.torch import _compat
@@ -57,6 +58,7 @@ class _Switch:
         self._matrices: weakref.WeakKeyDictionary[Optimizer, Matrices] = weakref.WeakKeyDictionary()
         self._loading = new_rlock()
         self._awaits_compiler = False
+        self._num_steps = 0
 
     def set(self, defers: bool | None) -> None:
         """Enable with the given `defer` argument, or disable if it is None."""
@@ -65,6 +67,7 @@ class _Switch:
         self._patches.close()
         self._takeover = None
         self._matrices.clear()
+        self._num_steps = 0
         self.defers = defers
         ledger.failure = None
         ledger.is_enabled = defers is not None
@@ -141,6 +144,9 @@ class _Switch:
 
     def _find_matrices(self, optimizer: Optimizer) -> Matrices | None:
         ledger.note_step()
+        self._num_steps += 1
+        if self._num_steps == 2 and not ledger.counts:  # The first step has met no table.
+            _report_frozen_table()
         if type(optimizer).__hash__ is None or "param_groups" not in vars(optimizer):
             return None
         matrices = self._matrices.get(optimizer) or self._matrices.setdefault(optimizer, Matrices())
@@ -159,6 +165,18 @@ class _Switch:
                 self.set(None)
                 ledger.failure = str(error)
         return self._takeover
+
+
+def _report_frozen_table() -> None:
+    """Name the largest frozen table in the report. No optimizer need hold it, and at exit its model may be gone."""
+    modules = live_instances(torch.nn.Module)
+    embeddings = [one for one in modules if isinstance(one, (torch.nn.Embedding, torch.nn.EmbeddingBag))]
+    members = [one for module in embeddings for _, one in _compat.own_members(module)]
+    weights = [one for one in members if isinstance(one, torch.Tensor) and not torch.nn.parameter.is_lazy(one)]
+    if frozen := [one for one in weights if not one.requires_grad and one.numel() >= LARGE]:
+        from gradquorum.torch.automatic.finding import owners_in, path_of
+
+        ledger.why_no_table = f"{path_of(max(frozen, key=torch.numel), owners_in(modules))} is frozen"
 
 
 def _model_of(ddp: torch.nn.Module, /, module: object = None, *_: object, **__: object) -> torch.nn.Module | None:

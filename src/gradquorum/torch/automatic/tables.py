@@ -12,12 +12,10 @@ from torch.optim import Optimizer
 
 from gradquorum.torch.automatic.finding import TableFinder
 from gradquorum.torch.automatic.matrices import Place
-from gradquorum.torch.kernels.devices import is_on_gpu
 from gradquorum.torch.kernels.sizes import is_small_on_gpu
 from gradquorum.torch.report import TableLog
-from gradquorum.torch.steps.arrays import is_supported
+from gradquorum.torch.steps.arrays import why_unfit
 from gradquorum.torch.steps.stepper import Group
-from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 _FULL_UPDATES = 8
@@ -148,10 +146,7 @@ class Tables:
     def _is_candidate(self, weight: Tensor) -> bool:
         if type(weight) is SparsifiedWeight:
             return True
-        if type(weight) not in (nn.Parameter, Tensor):
-            return False
-        # Half precision is common on a GPU, so the report lists such a table too.
-        if weight.dtype not in SUPPORTED_DTYPES and not (is_on_gpu(weight) and weight.is_floating_point()):
+        if type(weight) not in (nn.Parameter, Tensor) or weight.layout is not torch.strided:
             return False
         return weight.numel() >= self._min_size or weight.grad is None or weight.grad.is_sparse
 
@@ -161,7 +156,7 @@ class Tables:
         """Classify the matrices for which this step's gradients give enough information."""
         verdicts: dict[int, Table | None] = {}
         # The finder can search for each matrix's `nn.Module`, to see whether it is an embedding. That search is slow,
-        # so allow it only if `can_help` is true for some matrix.
+        # so allow it only if we can help, or if the report must say which table to convert.
         new, may_search = [], False
         for group, weight in unknown:
             if table := self._by_id.get(id(weight)):
@@ -170,7 +165,7 @@ class Tables:
                 verdicts[id(weight)] = self._add(weight, weight.policy.log)
             elif self._is_candidate(weight) and _can_classify(weight):
                 new.append(weight)
-                may_search = may_search or can_help(group, weight)
+                may_search = may_search or can_help(group, weight) or bool(why_unfit(weight))
         names = self._finder.find(optimizer, new, may_search=may_search)
         for weight in new:
             if id(weight) in names:
@@ -187,9 +182,7 @@ class Tables:
 
 
 def _can_classify(weight: Tensor) -> bool:
-    """Return whether the finder can read a matrix's gradient. On a GPU, this must not start the kernels' self-check."""
-    if not is_on_gpu(weight):
-        return is_supported(weight, [])
+    """Return whether the finder can read a matrix's gradient."""
     if weight.is_cuda and torch.cuda.is_current_stream_capturing():
         return False
     grad = weight.grad

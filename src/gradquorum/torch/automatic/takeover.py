@@ -26,7 +26,7 @@ from gradquorum.torch.nn.sparsify import is_small
 from gradquorum.torch.patches import Function, Patches
 from gradquorum.torch.report import TOUCHES_MOST, Streak
 from gradquorum.torch.steps.adam import AdamStepper
-from gradquorum.torch.steps.arrays import is_supported
+from gradquorum.torch.steps.arrays import is_supported, why_unfit
 from gradquorum.torch.steps.kinds import STEPPERS
 from gradquorum.torch.steps.rows import SGDStepper, SparseAdamStepper
 from gradquorum.torch.steps.stepper import AbstractStepper, Group, why_not_on_gpu, with_groups
@@ -179,7 +179,7 @@ class Takeover:
             if type(weight) is SparsifiedWeight:
                 return True
         if not is_supported(weight, []):
-            self._leave_to_pytorch(entry, "its dtype, its device or its layout needs PyTorch's own code")
+            self._leave_to_pytorch(entry, "its layout or its gradient needs PyTorch's own code")
             return False
         if grad is not None and grad.is_sparse and not isinstance(stepper, AdamStepper):
             table.log.count_rows(weight.shape, for_numpy(grad)._indices(), may_repeat=True)
@@ -207,21 +207,21 @@ def _why_no_speedup(stepper: AbstractStepper, group: Group, weight: Tensor) -> s
     grad = weight.grad
     if is_on_gpu(weight):
         return stepper.why_unsupported(group) or _why_no_speedup_on_gpu(stepper, weight)
-    if type(weight) is not SparsifiedWeight and grad is not None:
+    if type(weight) is SparsifiedWeight:
+        return stepper.why_unsupported(group)
+    if grad is not None:
         if grad.is_sparse:
             if type(stepper) is SGDStepper and grad._nnz() < _FEW_ROWS:
                 return "PyTorch's own sparse update is as fast for so few rows"
         elif is_small(weight) and (type(stepper) is not AdamStepper or group["fused"]):
             return _SMALL
-    return stepper.why_unsupported(group)
+    return stepper.why_unsupported(group) or why_unfit(weight)
 
 
 def _why_no_speedup_on_gpu(stepper: AbstractStepper, weight: Tensor) -> str | None:
     if type(weight) is not SparsifiedWeight and needs_plain_tables():
         return IS_PRECOMPILED
-    if type(stepper) is SGDStepper and weight.grad is not None and weight.grad.is_sparse:
-        return "PyTorch's own sparse update is as fast on a GPU"
-    return why_not_on_gpu(weight)
+    return stepper.why_no_gain(weight) or why_not_on_gpu(weight)
 
 
 def _why_not_sparse(stepper: AbstractStepper, group: Group, weight: SparsifiedWeight) -> str | None:

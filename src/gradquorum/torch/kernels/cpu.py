@@ -58,14 +58,9 @@ class CpuKernels(AbstractKernels):
         )
 
     def step_adam(self, step: AdamStep, tensors: AdamTensors, ids: Tensor | None, values: Tensor) -> None:
-        arrays = [_as_matrix(one) for one in (*tensors, values)]
-        # The kernel needs aligned elements, which a tensor that maps a file may lack.
-        *table, gradient = [one if one.flags.aligned else one.copy() for one in arrays]
+        table = AdamTable(*map(_as_matrix, tensors))
         indices = None if ids is None else ids.numpy()
-        get_engine().step_adam(step, AdamTable(*table), indices, gradient, torch.get_num_threads())
-        for array, updated in zip(arrays[:3], table, strict=True):
-            if updated is not array:
-                array[...] = updated
+        get_engine().step_adam(step, table, indices, _as_matrix(values), torch.get_num_threads())
 
     def defer(self, tensors: AdamTensors) -> CpuDeferredTable:
         arrays = AdamTable(*map(as_array, tensors))

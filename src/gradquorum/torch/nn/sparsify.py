@@ -14,7 +14,9 @@ from gradquorum.torch.kernels.devices import is_on_gpu
 from gradquorum.torch.kernels.gpu_limits import why_no_gpu_kernels
 from gradquorum.torch.kernels.sizes import is_small_on_gpu
 from gradquorum.torch.modules import survey
+from gradquorum.torch.report import ledger
 from gradquorum.torch.tensors import SUPPORTED_DTYPES
+from gradquorum.torch.weights.alignment import try_align
 from gradquorum.torch.weights.cuda_graphs import watch_cuda_graphs_from_now_on
 from gradquorum.torch.weights.kept import unwatch_kept_tensors
 from gradquorum.torch.weights.optimizer_check import watch_optimizers
@@ -106,6 +108,7 @@ def sparsify_table(name: str, weight: Tensor, *, defer: bool = True, min_numel: 
     if type(weight) is not SparsifiedWeight:
         _convert(name, weight, min_numel)
     if type(weight) is SparsifiedWeight:
+        try_align(weight)
         watch_optimizers()
         watch_cuda_graphs_from_now_on()
         weight.policy.log.name = name
@@ -170,18 +173,20 @@ def _tables_of(model: object) -> dict[str, Tensor]:
     return {f"a table of shape {list(model.shape)}": model}
 
 
+def _skip(name: str, reason: str) -> None:
+    _logger.info("%s: sparsify skips this table, because %s", name, reason)
+    ledger.why_no_table = f"sparsify skipped {name}: {reason}"
+
+
 def _convert(name: str, weight: Tensor, min_numel: int | None) -> None:
     is_matrix = type(weight) is nn.Parameter and weight.layout is torch.strided and weight.ndim == 2
     if not (is_matrix and weight.dtype in SUPPORTED_DTYPES and (weight.is_cpu or weight.is_cuda)):
-        _logger.info(
-            "%s: sparsify skips this parameter, because it is not a plain float32 or float64 matrix on a CPU or GPU",
-            name,
-        )
+        _skip(name, f"it is not a plain float32 or float64 matrix on a CPU or GPU; its dtype is {weight.dtype}")
         return
     if is_small(weight) if min_numel is None else weight.numel() < min_numel:
         return
     if is_on_gpu(weight) and (reason := why_no_gpu_kernels(weight)):
-        _logger.info("%s: sparsify skips this table, because %s", name, reason.replace("\n", ". "))
+        _skip(name, reason.replace("\n", ". "))
     elif not passes_check():
         return
     elif make_sparsified(weight):

@@ -16,7 +16,8 @@ from gradquorum.core.inputs.frameworks import with_memory
 from gradquorum.tables.keyed import KeyedTable
 from gradquorum.torch.kernels.choice import kernels_for, kernels_on
 from gradquorum.torch.kernels.devices import is_on_gpu
-from gradquorum.torch.tensors import DTYPES, for_numpy
+from gradquorum.torch.tensors import DTYPES, SUPPORTED_DTYPES, for_numpy
+from gradquorum.torch.weights.alignment import try_align
 from gradquorum.torch.weights.gradients import KeyedGradient, TableGradient, has_rows
 from gradquorum.torch.weights.keyed import USE_OUR_CHECKPOINTS, KeyedWeight
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
@@ -37,6 +38,17 @@ def is_supported(parameter: Tensor, state: Iterable[Tensor]) -> bool:
         if not (_is_plain_like(one, memory) and one.layout is torch.strided and one.is_contiguous()):
             return False
     return is_supported_gradient(parameter.grad, memory)
+
+
+def why_unfit(weight: Tensor) -> str | None:
+    """Return why no kernel can take a table's memory, or None."""
+    if weight.dtype not in SUPPORTED_DTYPES:
+        return f"it is {weight.dtype}, and only float32 and float64 tables are sped up"
+    if not weight.is_contiguous():
+        return "it is not contiguous\nTo copy it: weight.data = weight.contiguous()"
+    if not try_align(weight):
+        return "its memory is unaligned, and something else may share it\nTo copy it: weight.data = weight.clone()"
+    return None
 
 
 def is_layer_on_gpu(parameter: Tensor) -> bool:
@@ -113,14 +125,14 @@ def _check_ids(ids: Tensor, shape: torch.Size) -> None:
 
 
 def _as_values(parameter: Tensor, grad: Tensor, *, negate: bool) -> Tensor:
-    """Return a gradient's values as a plain, contiguous tensor that does not overlap the parameter."""
+    """Return a gradient's values as a plain, contiguous, aligned tensor that does not overlap the parameter."""
     grad = grad.dense() if type(grad) is TableGradient else with_memory(grad)
     if negate:
         grad = -grad
     else:
         memory = _memory_of(parameter)
         distance = grad.data_ptr() - Tensor.data_ptr(memory)  # As in `as_array`, avoid the parameter's own method.
-        if -grad.nbytes < distance < memory.nbytes:
+        if -grad.nbytes < distance < memory.nbytes or distance % grad.itemsize:
             grad = grad.clone()
     return grad.contiguous()
 

@@ -20,6 +20,7 @@ from gradquorum.torch import _compat
 from gradquorum.torch.kernels.devices import is_on_gpu
 from gradquorum.torch.steps.arrays import FusedStep, KeyedStep, is_supported
 from gradquorum.torch.steps.stepper import AbstractStepper, Action, Group
+from gradquorum.torch.weights.alignment import try_align
 from gradquorum.torch.weights.gradients import has_rows
 from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
@@ -99,11 +100,17 @@ class AbstractRowStepper(AbstractStepper):
         step: FusedStep | KeyedStep
         if type(parameter) is KeyedWeight:
             step = self._prepare_keyed(group, parameter)
-        elif supports_options and is_supported(parameter, self._state_of(parameter)):
+        elif supports_options and self._fits(parameter):
             step = FusedStep.of(parameter, negate=group.get("maximize", False), as_rows=self._skips_zero_rows(group))
         else:
             return None
         return lambda: step.run(self._begin_step(group, parameter), self._state_of(parameter))
+
+    def _fits(self, parameter: Tensor) -> bool:
+        state = self._state_of(parameter)
+        if self.why_no_gain(parameter) or not is_supported(parameter, state):
+            return False
+        return all(map(try_align, (parameter, *state)))
 
     def _prepare_keyed(self, group: Group, parameter: KeyedWeight) -> KeyedStep:
         if names := self.unsupported_in(self.optimizer, group):
@@ -136,6 +143,12 @@ class SGDStepper(AbstractRowStepper):
     unsupported_options = ("momentum", "weight_decay", "differentiable")
     dense_only_options = ("fused",)
     supported_options = ("dampening", "nesterov")  # These matter only with momentum.
+
+    def why_no_gain(self, weight: Tensor) -> str | None:
+        """PyTorch adds a sparse gradient on a GPU in one launch, while we would first sort it."""
+        if weight.grad is not None and weight.grad.is_sparse and is_on_gpu(weight.grad):
+            return "PyTorch's own sparse update is as fast on a GPU"
+        return None
 
     def _begin_step(self, group: Group, parameter: Any) -> RowUpdate:
         return RowUpdate("sgd", float(group["lr"]))

@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from gradquorum.torch import _compat
+from gradquorum.torch.report import ledger
 from gradquorum.torch.weights.base import MemberWeight
 
 
@@ -26,7 +27,12 @@ def check_optimizer(optimizer: Optimizer, *_: object) -> None:
     if torch.compiler.is_compiling() or hasattr(kind, "_stepper_class"):
         return
     base = next(one for one in kind.__mro__ if one.__module__.startswith("torch.optim."))
-    if base is Optimizer or not (tables := _tables_of(optimizer)):
+    if not (tables := _tables_of(optimizer)):
+        return
+    if not ledger.counts:
+        name = f"{kind.__module__}.{kind.__qualname__}"
+        ledger.why_no_table = f"the optimizer is {name}; use one from gradquorum.torch.optim"
+    if base is Optimizer:
         return
     if kind is base or not hasattr(base, _compat.GROUP_METHOD):
         for table in tables:

@@ -112,7 +112,8 @@ class Watched(Tensor):
     def find_kernels(self) -> AbstractKernels | None:
         """Return the kernels for this tensor, or None unless it is a matrix that they support."""
         with _compat.unguarded():
-            return kernels_for(self) if self.ndim == 2 and self.numel() and self.is_contiguous() else None
+            kernels = kernels_for(self) if self.ndim == 2 and self.numel() and self.is_contiguous() else None
+            return None if kernels is None or Tensor.data_ptr(self) % self.itemsize else kernels
 
     def read_rows(self, ids: Tensor) -> Tensor:
         """Return up-to-date copies of the given rows, `[*ids.shape, dim]`."""
@@ -324,7 +325,11 @@ def _look_up(function: Callable[..., Tensor], args: Sequence[Any], kwargs: dict[
         return None
     try:
         rows = look_up(*args, **kwargs)
-    except (IndexError, TypeError):
+    except IndexError:
+        return None
+    except TypeError as error:
+        if error.__traceback__ and error.__traceback__.tb_next:  # Otherwise the call has an argument that ours lacks.
+            raise
         return None
     if rows is not None:
         num_elements = args[0].numel() * rows.shape[-1] if function is embedding_bag else rows.numel()

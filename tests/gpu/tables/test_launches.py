@@ -1,0 +1,50 @@
+"""How often a step with a table launches a kernel, and waits for the device."""
+
+from unittest import mock
+
+import pytest
+import torch
+from torch import nn
+
+import gradquorum.torch as gqt
+from gradquorum.torch.kernels.gpu import GPU_KERNELS
+from tests.gpu.support import host_waits
+from tests.gpu.tables.training import batch, new_model, report, train, values
+
+
+def test_three_lookups_sort_and_wait_as_often_as_one(device):
+    model, plain = gqt.sparsify(new_model(device, padding_idx=0)), new_model(device, padding_idx=0)
+    counts = []
+    for num_lookups in 1, 1, 3:  # The first pass warms up.
+        losses = [sum(one(batch(number, one)).sum() for number in range(num_lookups)) for one in (model, plain)]
+        model.zero_grad(), plain.zero_grad()
+        with mock.patch.object(GPU_KERNELS, "merge_rows", wraps=GPU_KERNELS.merge_rows) as merge, host_waits() as waits:
+            losses[0].backward()
+        counts.append((merge.call_count, waits.count))
+        losses[1].backward()
+        torch.testing.assert_close(model[0].weight.grad, plain[0].weight.grad)
+    assert counts[1] == counts[2]
+
+
+@pytest.mark.cuda
+def test_clipping_after_an_overflow_allocates_no_table(device):
+    model = gqt.sparsify(new_model(device, rows=1 << 16))
+    (model(batch(0, model)).sum() * torch.nan).backward()
+    torch.cuda.reset_peak_memory_stats()
+    before = torch.cuda.memory_allocated()
+    nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+    assert torch.cuda.max_memory_allocated() - before < model[0].weight.nbytes / 10
+    assert model[0].weight.grad.isnan().all()
+
+
+@pytest.mark.parametrize("is_sparsified", [False, True])
+@pytest.mark.filterwarnings("ignore:Sparse invariant checks")
+def test_our_sgd_leaves_a_sparse_gradient_to_pytorch(device, is_sparsified):
+    model, plain = new_model(device, sparse=True), new_model(device, sparse=True)
+    if is_sparsified:
+        gqt.sparsify(model)
+    with mock.patch.object(GPU_KERNELS, "update_rows", side_effect=AssertionError):
+        train(model, gqt.optim.SGD(model.parameters(), 0.1))
+    train(plain, torch.optim.SGD(plain.parameters(), 0.1))
+    torch.testing.assert_close(values(model), values(plain))
+    assert not is_sparsified or "PyTorch's own sparse update" in report().reason
