@@ -58,7 +58,7 @@ def assert_left_to_pytorch(device, way, reason, **options):
 @pytest.mark.parametrize("way", WAYS)
 def test_small_table_stays_with_pytorch_and_starts_no_check(device, way, monkeypatch):
     monkeypatch.setattr(sizes, "SMALL_GPU_TABLE", 10_000)
-    monkeypatch.setattr(choice, "_warn_of_gpu_fault", None)
+    monkeypatch.setattr(gpu_limits, "_warn_of_gpu_fault", None)
     assert_left_to_pytorch(device, way, "too small")
 
 
