@@ -1,6 +1,5 @@
 """`string_ids` always computes XXH3-64, and accepts the common array and data frame types."""
 
-
 import numpy as np
 import pytest
 

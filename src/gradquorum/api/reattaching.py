@@ -7,20 +7,17 @@ finds the accumulator by its `shared_name`.
 from __future__ import annotations
 
 import functools
-import io
 import sys
 import weakref
-from collections.abc import Callable
-from typing import Any, NoReturn, Protocol, Self, TypeVar, cast
+from typing import Any, NoReturn, Protocol, Self, cast
 
 from gradquorum.core.errors import GradQuorumError
 from gradquorum.core.inputs.specs import AccumulatorSpec
 from gradquorum.core.system.forks import at_fork
+from gradquorum.core.system.reducers import register_reducer
 from gradquorum.targets.factory import open_shared
 from gradquorum.targets.interface import AbstractClient
 from gradquorum.targets.pending import PendingClient
-
-T = TypeVar("T")
 
 
 class Handle(Protocol):
@@ -44,7 +41,7 @@ def reattach_after_fork(handle: Handle) -> None:
     """Make a forked child reconnect when it first uses the handle. This is a no-op unless the target is a server."""
     if handle._client.is_inheritable:
         _inheritable[id(handle)] = handle
-        defer_errors_in_multiprocessing(type(handle), _reduce_for_multiprocessing)
+        register_reducer(type(handle), _reduce_for_multiprocessing)
 
 
 def _after_fork() -> None:
@@ -100,7 +97,7 @@ def _reattach_or_fail_later(
     try:
         return reattach(kind, spec, shared_name, name, address, authkey)
     except GradQuorumError as error:
-        defer_errors_in_multiprocessing(kind, _reduce_for_multiprocessing)  # The task may return the handle.
+        register_reducer(kind, _reduce_for_multiprocessing)  # The task may return the handle.
         failed = PendingClient(functools.partial(_raise, error), address, shared_name)
         return kind._attached(spec, shared_name, name, cast(AbstractClient, failed))
 
@@ -109,26 +106,11 @@ def _raise(error: GradQuorumError) -> NoReturn:
     raise error
 
 
-def defer_errors_in_multiprocessing(kind: type[T], reduce: Callable[[T], tuple[Any, ...]]) -> None:
-    """Make `multiprocessing` pickle a class with `reduce`. Other pickles do not change.
-
-    A pool unpickles a task outside the task's error handling. An error there kills the worker, and the pool hangs. So
-    these pickles must not raise when they are loaded, but give an object that raises when it is used.
-
-    A user's subclass or reducer is left alone, because `reduce` would drop whatever it adds.
-    """
-    register_reducer(kind, reduce)
-
-
-def register_reducer(kind: type[T], reduce: Callable[[T], tuple[Any, ...]]) -> None:
-    """Make `multiprocessing` pickle one of our classes with `reduce`, unless the class has a reducer already."""
-    from multiprocessing.reduction import ForkingPickler
-
-    if kind.__module__.startswith("gradquorum.") and kind not in ForkingPickler(io.BytesIO()).dispatch_table:
-        ForkingPickler.register(kind, reduce)
-
-
 def _reduce_for_multiprocessing(handle: Handle) -> tuple[Any, ...]:
+    """Return a pickle that never raises when it is loaded, but gives an object that raises when it is used.
+
+    A pool unpickles a task outside the task's error handling. An error there kills the worker, and the pool hangs.
+    """
     return _reattach_or_fail_later, handle.__reduce__()[1]
 
 

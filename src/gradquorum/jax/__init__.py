@@ -13,7 +13,7 @@ except ModuleNotFoundError as error:
         raise
     raise ModuleNotFoundError("gradquorum.jax needs JAX; install it with: pip install jax", name="jax") from error
 
-from gradquorum.api.lazy_names import set_public_module as _set_public_module
+from gradquorum.core.system.lazy_names import set_public_module as _set_public_module
 from gradquorum.jax.gradients import apply_grad, as_bcoo, take_bcoo, take_grad
 from gradquorum.jax.multi_steps import MultiSteps, MultiStepsState
 from gradquorum.jax.row_steps import apply_updates

@@ -39,7 +39,7 @@ if tuple(map(int, _tensorflow.__version__.split(".")[:2])) < (2, 15):
         name="tensorflow",
     )
 
-from gradquorum.api.lazy_names import set_public_module as _set_public_module
+from gradquorum.core.system.lazy_names import set_public_module as _set_public_module
 from gradquorum.tensorflow.accumulators import (
     ConditionalAccumulator,
     ConditionalAccumulatorBase,

@@ -8,20 +8,19 @@ from __future__ import annotations
 import copy
 from typing import cast
 
-import torch
-from torch import Tensor, nn
+from torch import nn
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
+from gradquorum.torch.copying import copying
 from gradquorum.torch.modules import Usage, check_model, survey
 from gradquorum.torch.nn.frozen_table import FrozenTable
 from gradquorum.torch.nn.fuse import HOOK_KEY
 from gradquorum.torch.nn.keyed import AbstractKeyedEmbedding
-from gradquorum.torch.replicas.copying import copying
 from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.weights.base import MemberWeight
 from gradquorum.torch.weights.keyed import KeyedWeight, is_keyed
-from gradquorum.torch.weights.ray import RayTable
+from gradquorum.torch.weights.remote import AbstractPoolTable
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 from gradquorum.torch.weights.table import AbstractTableWeight
 
@@ -66,8 +65,10 @@ def freeze(model: nn.Module) -> nn.Module:
             table = FrozenTable(cast(AbstractTableWeight, weight).export_rows(None)).to(weight.device, weight.dtype)
             memo[id(weight)] = nn.Parameter(table.rows[:0].clone())  # A placeholder, so `deepcopy` skips the table.
             keyed += [(module, table) for module in _keyed_owners(usage)]
-        elif isinstance(weight, (RayTable, SparsifiedWeight)):
-            memo[id(weight)] = nn.Parameter(_copy_of_values(weight))
+        elif isinstance(weight, AbstractPoolTable):
+            memo[id(weight)] = nn.Parameter(weight.export())
+        elif isinstance(weight, SparsifiedWeight):
+            memo[id(weight)] = nn.Parameter(weight.detach().clone())
     with copying(model, memo, {}):
         frozen = copy.deepcopy(model, memo)
         for owner, table in keyed:
@@ -87,14 +88,14 @@ def _check_has_values(usage: Usage) -> None:
     weight = usage.weight
     if type(weight) is ShardedTable:
         weight.raise_no_values("freeze")
-    if isinstance(weight, RayTable):
+    if isinstance(weight, AbstractPoolTable):
         weight.check_loaded("freeze")
     if weight.is_meta:
         raise InvalidArgumentError(
             f"model: {usage.name}: this parameter is on the meta device and has no values; freeze the model while its "
             "pool is open, or load a checkpoint into a model on the CPU"
         )
-    if isinstance(weight, MemberWeight) and not isinstance(weight, (KeyedWeight, RayTable)):
+    if isinstance(weight, MemberWeight) and not isinstance(weight, (KeyedWeight, AbstractPoolTable)):
         raise InvalidArgumentError(
             f"model: {usage.name}: the values are stored in Parameters, not in the model; copy them into an ordinary "
             "model with gq.torch.load_parameters, and freeze that model"
@@ -112,10 +113,3 @@ def _keyed_owners(usage: Usage) -> list[AbstractKeyedEmbedding]:
             )
         owners.append(module)
     return owners
-
-
-def _copy_of_values(weight: Tensor) -> Tensor:
-    if isinstance(weight, RayTable):
-        with weight.current() as params:
-            return torch.from_numpy(params.export(weight.member))
-    return weight.detach().clone()

@@ -8,9 +8,9 @@ import pytest
 
 import gradquorum as gq
 import gradquorum.ray as gqr
+from gradquorum.core.system.release import this_release
 from gradquorum.targets.ray.cluster import was_restarted
 from gradquorum.targets.ray.local_cluster import confined
-from gradquorum.targets.release import this_release
 from tests.interpreters import RAY, run_python
 from tests.support import Call, cut_off, wait_for_waiters, wait_until
 

@@ -6,10 +6,10 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.core.inputs.specs import AccumulatorSpec, Options
+from gradquorum.core.system.release import this_release
 from gradquorum.ray import Target
 from gradquorum.targets.ray.coordinator import actor, recovery
 from gradquorum.targets.ray.coordinator.actor import Coordinator
-from gradquorum.targets.release import this_release
 from tests.support import TIMEOUT
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]

@@ -9,7 +9,7 @@ import contextlib
 import copy
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from typing import IO, Any, cast
+from typing import IO, Any
 
 import numpy as np
 import torch
@@ -17,18 +17,16 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from gradquorum.api.parameters import store_of
 from gradquorum.tables.keyed import KeyedTable
 from gradquorum.tables.share import slices
 from gradquorum.tables.trees import bytes_of, has_plain_values
-from gradquorum.targets.ray.client.store import ShardStore
 from gradquorum.torch.checkpoints import custom
 from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.tensors import address_of
 from gradquorum.torch.weights.base import MemberWeight
 from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.partial import PartialTensor
-from gradquorum.torch.weights.ray import RayTable
+from gradquorum.torch.weights.remote import AbstractPoolTable
 
 _CHUNK_ELEMENTS = 1 << 20
 """The number of elements that are in memory at a time."""
@@ -53,7 +51,7 @@ def backed_up(folder: str, model: nn.Module, optimizers: Sequence[Optimizer], st
             backup.add(model, with_values=False)
             for module in filter(custom.has_extra_state, model.modules()):
                 backup.add_extra_state(module)
-            if sharded := [one for one in model.parameters() if isinstance(one, RayTable)]:
+            if sharded := [one for one in model.parameters() if isinstance(one, AbstractPoolTable)]:
                 backup.add_shards(sharded[0], files.enter_context(tempfile.TemporaryDirectory(".backup", dir=folder)))
         except OSError as error:
             failure = str(error)  # Most loads raise nothing, and so need no backup.
@@ -120,16 +118,10 @@ class _Backup:
         with contextlib.suppress(RuntimeError):
             self._undo.callback(restore, copy.deepcopy(module.get_extra_state()))
 
-    def add_shards(self, weight: RayTable, folder: str) -> None:
+    def add_shards(self, weight: AbstractPoolTable, folder: str) -> None:
         """Back up all tables of the worker pool that owns `weight`."""
-
-        def restore() -> None:
-            with weight.current() as params:
-                store_of(params).restore(folder)
-
-        with weight.current() as params:
-            cast(ShardStore, store_of(params)).save(folder, is_automatic=False)
-        self._undo.callback(restore)
+        weight.save_pool(folder)
+        self._undo.callback(weight.restore_pool, folder)
 
     def _add_keyed_table(self, table: KeyedTable) -> None:
         keying, clock, num_updates = table.keying, table.clock, table.num_updates

@@ -10,13 +10,13 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.dense_adam import Floats
 from gradquorum.core.engine.partition import aligned
+from gradquorum.core.engine.records import ReducerSpec
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.core.values.gradients import SparseGradient
 from gradquorum.torch.ddp.costs import ID_BYTES
 from gradquorum.torch.ddp.tables import Layout, Table
-from gradquorum.torch.modules import sparse_spec
 from gradquorum.torch.weights.row_operations import Rows
 
 Ints = NDArray[np.int64]
@@ -27,7 +27,6 @@ class Stack:
 
     Attributes:
         indices: the places of the tables among all tables.
-        spec: describes the stack to an accumulator.
     """
 
     def __init__(self, all_tables: Sequence[Table], indices: list[int]) -> None:
@@ -37,13 +36,21 @@ class Stack:
         self.name = first.name
         self._starts = np.cumsum([0, *(table.shape[0] for table in self.tables)], dtype=np.int64)
         self._sizes = np.diff(self._starts).view(np.uint64)
-        num_rows = int(self._starts[-1])
-        whole = first.weight if len(indices) == 1 else torch.empty(num_rows, first.shape[1], device="meta")
-        self.spec = sparse_spec(whole, first.dtype, "MEAN_BY_COUNT")
+        dtype = np.dtype(f"f{first.dtype.itemsize}")
+        self._reducer = get_engine().sparse_reducer(ReducerSpec(dtype, dtype, "MEAN_BY_COUNT", torch.get_num_threads()))
 
-    def shifted(self, ids: Ints, counts: Ints) -> Ints:
+    def mean_of(self, messages: Sequence[Message]) -> list[Rows]:
+        """Return each table's mean. The rows are summed in the order of the messages, and are not copied first."""
+        blocks = []
+        for message in messages:
+            ids, rows = message.parts[self.name]
+            blocks.append(self._reducer.block(self._shifted(ids, message.counts[self.indices]), rows, zero_copy=True))
+        ids, rows, _ = self._reducer.merge(blocks, tuple(self.tables[0].shape[1:]), len(blocks))
+        return self._split(ids, rows)
+
+    def _shifted(self, ids: Ints, counts: Ints) -> Ints:
         """Return the ids within the stack, given so many ids of each table."""
-        if len(self.tables) == 1:  # The accumulator validates them.
+        if self.tables[0].layout is Layout.KEYED:
             return ids
         is_outside = ids.view(np.uint64) >= self._sizes.repeat(counts)
         if is_outside.any():
@@ -54,14 +61,14 @@ class Stack:
             )
         return ids + self._starts[:-1].repeat(counts)
 
-    def split(self, mean: SparseGradient) -> list[Rows]:
+    def _split(self, ids: Ints, rows: Floats) -> list[Rows]:
         """Return the rows of each table, with its own ids."""
         if len(self.tables) == 1:
-            return [Rows(torch.from_numpy(mean.indices), torch.from_numpy(mean.values))]
-        bounds = mean.indices.searchsorted(self._starts)
-        ids = mean.indices - self._starts[:-1].repeat(bounds[1:] - bounds[:-1])
+            return [Rows(torch.from_numpy(ids), torch.from_numpy(rows))]
+        bounds = ids.searchsorted(self._starts)
+        ids = ids - self._starts[:-1].repeat(bounds[1:] - bounds[:-1])
         pairs = itertools.pairwise(bounds.tolist())
-        return [Rows(*map(torch.from_numpy, (ids[start:end], mean.values[start:end]))) for start, end in pairs]
+        return [Rows(*map(torch.from_numpy, (ids[start:end], rows[start:end]))) for start, end in pairs]
 
 
 def stacks_of(tables: Sequence[Table]) -> list[Stack]:
@@ -110,10 +117,3 @@ class Message:
             if sent:
                 np.concatenate([one.ids.numpy() for one in sent], out=ids)
                 np.concatenate([one.values.numpy(force=True) for one in sent], out=rows)
-
-    def stacked(self) -> dict[str, tuple[Ints, Floats]]:
-        """Return the gradient of each stack."""
-        return {
-            stack.name: (stack.shifted(ids, self.counts[stack.indices]), rows)
-            for stack, (ids, rows) in zip(self._stacks, self.parts.values(), strict=True)
-        }

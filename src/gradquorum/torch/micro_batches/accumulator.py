@@ -22,7 +22,7 @@ from gradquorum.torch.layouts import as_dense, as_rows, touched_on_device, touch
 from gradquorum.torch.micro_batches.arguments import check_forms, check_max_norm
 from gradquorum.torch.micro_batches.handed_out import HandedOut
 from gradquorum.torch.micro_batches.loss_scale import LossScale
-from gradquorum.torch.modules import sparse_spec
+from gradquorum.torch.specs import sparse_spec
 from gradquorum.torch.tensors import as_tensor, check_parameters, form_of, gradient_dtype, like_parameter
 from gradquorum.torch.weights.gradients import TableGradient, as_slices, has_rows
 from gradquorum.torch.weights.keyed import is_keyed

@@ -16,7 +16,8 @@ from gradquorum.pool.pickling import Reducer, copy_by_pickle, set_attributes
 from gradquorum.pool.unsent import Unsent
 from gradquorum.torch import _compat
 from gradquorum.torch.pool.compiled import load_script, reduce_compiled
-from gradquorum.torch.weights.copies import reduce_expired
+from gradquorum.torch.weights.copies import is_expired
+from gradquorum.torch.weights.partial import PartialTensor
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 from gradquorum.torch.weights.watched import as_plain
 
@@ -37,7 +38,21 @@ def by_value(thing: Any) -> Any:
             return _sparse, (thing._indices(), thing._values(), tuple(thing.shape), thing.is_coalesced())
         if thing.layout is torch.strided:
             return _dense, (PickleBuffer(bytes_of(thing)), thing.dtype, tuple(thing.shape))
-    return thing.detach().__reduce_ex__(5) if thing.requires_grad else reduce_expired(thing)
+    return thing.detach().__reduce_ex__(5) if thing.requires_grad else _reduce_expired(thing)
+
+
+def _reduce_expired(thing: object) -> object:
+    """Return a `__reduce__` tuple that sends an expired copy to a worker, or `NotImplemented` for other things.
+
+    The worker gets a guard too, so a `state_dict` that is only kept does not stop the pool.
+    """
+    if is_expired(thing):
+        return _new_guard, (tuple(thing.shape), thing.dtype, thing.what)
+    return NotImplemented
+
+
+def _new_guard(shape: tuple[int, ...], dtype: torch.dtype, what: str) -> PartialTensor:
+    return PartialTensor(torch.empty((), dtype=dtype, device="cpu").expand(shape), None, what)
 
 
 def cloned(thing: object, what: str, reduce: Reducer) -> object:

@@ -17,8 +17,8 @@ from gradquorum.pool.mirror.graph import ObjectGraph
 from gradquorum.pool.mirror.snapshots import Items, Snapshot, is_same
 from gradquorum.pool.mirror.worker import ABSENT
 from gradquorum.torch import _compat
-from gradquorum.torch.modules import is_running_statistic
 from gradquorum.torch.pool.anatomy import is_dense
+from gradquorum.torch.specs import is_running_statistic
 
 Key = tuple[int, bool, str]
 """Identifies a state entry: the index of its module, whether it is a buffer, and its name."""

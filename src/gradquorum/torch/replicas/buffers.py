@@ -24,9 +24,9 @@ from gradquorum.core.inputs.names import renamed
 from gradquorum.core.inputs.specs import LAST, DenseSpec
 from gradquorum.tables.trees import bytes_of, has_plain_values
 from gradquorum.torch import _compat
-from gradquorum.torch.modules import is_running_statistic
-from gradquorum.torch.weights.dense import DenseLayers
-from gradquorum.torch.weights.table import check_params
+from gradquorum.torch.replicas.dense import DenseLayers
+from gradquorum.torch.replicas.table import check_params
+from gradquorum.torch.specs import is_running_statistic
 
 Values = NDArray[np.float64]
 

@@ -10,7 +10,6 @@ from typing import Any, Self, TypeVar
 
 import torch
 
-from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch._compat import unguarded
 
@@ -94,15 +93,6 @@ class TransparentTensorMeta(type(torch.Tensor)):  # type: ignore[misc]
 
     def __instancecheck__(cls, thing: object) -> bool:
         return isinstance(thing, torch.Tensor)
-
-
-def lost_write(member: str) -> InvalidArgumentError:
-    """Return the error for writing to a replica."""
-    return InvalidArgumentError(
-        f"{member}: a replica's parameters are read-only; a write would be lost, because the values are stored in "
-        "Parameters. Change them in the chief with Parameters.assign or load, or train the model itself with "
-        "gq.torch.WorkerPool"
-    )
 
 
 class MemberWeight(torch.nn.Parameter):

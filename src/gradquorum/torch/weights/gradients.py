@@ -13,10 +13,10 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.multiprocessing.reductions import reduce_tensor
 
-from gradquorum.api.reattaching import register_reducer
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.system.forks import at_fork
 from gradquorum.core.system.locks import new_rlock
+from gradquorum.core.system.reducers import register_reducer
 from gradquorum.torch import _compat
 from gradquorum.torch.kernels.choice import kernels_on
 from gradquorum.torch.weights.addresses import ADDRESSES, STORAGES, give_out, is_handed_out

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NoReturn, SupportsIndex
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional
 
@@ -72,6 +74,30 @@ class AbstractRemoteTable(AbstractTableWeight):
 
     def __deepcopy__(self, memo: dict[int, object]) -> NoReturn:
         self.raise_no_values("deepcopy")
+
+
+class AbstractPoolTable(AbstractRemoteTable):
+    """A table that a pool stores on Ray. Checkpoints and `freeze` know a pool only through these methods."""
+
+    def check_loaded(self, operation: str) -> None:
+        """Raise if the table is from ``meta``, and the program has yet to initialize or load it."""
+        raise NotImplementedError
+
+    def export(self) -> Tensor:
+        """Return a copy of all rows."""
+        raise NotImplementedError
+
+    def names_in_pool(self) -> list[str]:
+        """Return the names of all the pool's tables."""
+        raise NotImplementedError
+
+    def save_pool(self, folder: str, rest: Mapping[str, NDArray[np.generic]] | None = None) -> None:
+        """Write a checkpoint of all the pool's tables. `rest` is the remaining state of the model."""
+        raise NotImplementedError
+
+    def restore_pool(self, folder: str) -> None:
+        """Load all the pool's tables."""
+        raise NotImplementedError
 
 
 def _look_up(weight: AbstractTableWeight, function: object, ids: Tensor, options: dict[str, Any]) -> Any:

@@ -22,7 +22,6 @@ from gradquorum.torch.tensors import not_compiled
 from gradquorum.torch.weights.row_lookups import Lookup
 from gradquorum.torch.weights.watched import Watched
 
-
 _Options = tuple[int | None, bool, int]
 """A lookup's `padding_idx`, whether its gradient is sparse, and its number."""
 
@@ -120,7 +119,8 @@ class _Rows(torch.autograd.Function):
 
 
 def _look_up(link: Tensor, ids: Tensor, width: int, dtype: torch.dtype, *options: object) -> Tensor:
-    return _Rows.apply(link, ids, width, dtype, options)
+    rows: Tensor = _Rows.apply(link, ids, width, dtype, options)
+    return rows
 
 
 def _fake_rows(link: Tensor, ids: Tensor, width: int, dtype: torch.dtype) -> Tensor:

@@ -2,26 +2,24 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, NoReturn, Self
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from gradquorum.api.parameters import Parameters
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.records import IdGroups
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables.keyed import KeyedRows
-from gradquorum.tables.settings import TableSpec, check_ids, check_member
+from gradquorum.tables.settings import TableSpec, check_ids
 from gradquorum.torch import _compat
 from gradquorum.torch._compat import unguarded
 from gradquorum.torch.bags import Bags, sum_bags_backward
 from gradquorum.torch.tensors import DTYPES, as_sparse, not_compiled, take_saved
-from gradquorum.torch.weights.base import NEED_NO_VALUES, MemberWeight, find, lost_write, name_of, written_by
+from gradquorum.torch.weights.base import NEED_NO_VALUES, MemberWeight, find, name_of, written_by
 from gradquorum.torch.weights.gradients import KeyedGradient
 from gradquorum.torch.weights.row_operations import second_derivative_error
 
@@ -90,6 +88,14 @@ class AbstractTableWeight(MemberWeight):
 
     def check_is_readable(self, what: str) -> None:
         """Do nothing. `state_dict` and `load_state_dict` call this first; a subclass may raise."""
+
+    def entries(self) -> dict[str, torch.Tensor]:
+        """Return a read-only table's entries in a `state_dict`, under the keys that an ordinary model has for them."""
+        raise NotImplementedError
+
+    def check_load(self, state: Mapping[str, object], prefix: str, missing: list[str], unexpected: list[str]) -> None:
+        """Do what `load_state_dict` can do for a read-only table: report its keys, and raise if it would change."""
+        raise NotImplementedError
 
     def check_ids(self, ids: Any) -> NDArray[np.int64]:
         """Validate ids of any shape against the table, and return a copy."""
@@ -171,78 +177,6 @@ class AbstractTableWeight(MemberWeight):
         return other
 
 
-class TableWeight(AbstractTableWeight):
-    """The weight of a table in `Parameters`.
-
-    Attributes:
-        params: the `Parameters` that store the table.
-        member: the table's name in `params`.
-    """
-
-    OWN_ATTRIBUTES: tuple[str, ...] = ("params", "member", "table", "fetched")
-
-    params: Parameters
-
-    def __new__(cls, params: Parameters, member: str, requires_grad: bool = True) -> TableWeight:
-        """Create the weight for `member`, which must be two-dimensional."""
-        table = check_member("name", check_params(params), member)
-        if len(table.shape) != 2:
-            raise InvalidArgumentError(
-                f"name: expected a table [rows, dim], got {member!r} of shape {list(table.shape)}"
-            )
-        self: TableWeight = super().__new__(cls, empty_like_table(table), requires_grad)
-        self.params, self.member, self.table, self.fetched = params, member, table, None
-        return self
-
-    def current(self) -> contextlib.AbstractContextManager[Parameters]:
-        """Return a context manager that yields `params`. A subclass may first run pending optimizer steps."""
-        return contextlib.nullcontext(self.params)
-
-    def read_rows(self, ids: NDArray[np.int64], initialize_missing: bool) -> NDArray[Any]:
-        with self.current() as params:
-            wanted = {self.member: ids}
-            return (params.lookup(wanted) if initialize_missing else params.lookup(wanted, missing="zeros"))[
-                self.member
-            ]
-
-    def num_rows(self) -> int:
-        with self.current() as params:
-            return params.num_rows(self.member)
-
-    def export_rows(self, since: int | None) -> KeyedRows:
-        with self.current() as params:
-            return params.export_rows(self.member, since)
-
-    def assign(self, ids: Any, rows: Any) -> None:
-        with self.current() as params:
-            params.assign(self.member, ids, rows)
-
-    def contains(self, ids: NDArray[np.int64]) -> NDArray[np.bool_]:
-        with self.current() as params:
-            return params.contains(self.member, ids)
-
-    def remove(self, ids: NDArray[np.int64]) -> None:
-        with self.current() as params:
-            params.remove(self.member, ids)
-
-    def _convert_to(self, other: AbstractTableWeight) -> bool:
-        return other.member == self.member
-
-    def _no_values_error(self, name: str, is_write: bool) -> InvalidArgumentError:
-        if is_write:
-            return lost_write(self.member)
-        return InvalidArgumentError(
-            f"{name}: expected a tensor with values, got the weight {self.member!r}, whose table is in Parameters; "
-            "call its module with ids, or list the module in make_replica(whole=)"
-        )
-
-    def _arguments(self, memo: Any) -> tuple[Any, ...]:
-        return self.params, self.member, self.requires_grad
-
-    def __repr__(self) -> str:
-        return f"<weight {self.member!r} of shape {list(self.table.shape)}, in Parameters>"
-
-
 class _Rows(torch.autograd.Function):
     """Connects looked-up rows to their weight in the graph. The weight's sparse gradient omits the padding row."""
 
@@ -321,10 +255,3 @@ def _dense_like(argument: Any) -> Any:
     if not isinstance(argument, AbstractTableWeight):
         return argument
     return torch.empty((), dtype=argument.dtype, device=argument.device).expand(argument.shape)
-
-
-def check_params(params: Any) -> dict[str, TableSpec]:
-    """Validate `params`, and return the shape and dtype of each of its members, by name."""
-    if not isinstance(params, Parameters):
-        raise InvalidArgumentError(f"params: expected gradquorum.Parameters, got {type(params).__name__}")
-    return params._tables

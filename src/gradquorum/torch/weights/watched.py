@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.multiprocessing.reductions import reduce_tensor
 from torch.nn.functional import embedding, embedding_bag
 
-from gradquorum.api.reattaching import register_reducer
+from gradquorum.core.system.reducers import register_reducer
 from gradquorum.torch import _compat
 from gradquorum.torch.kernels.choice import kernels_for, kernels_on
 from gradquorum.torch.kernels.interface import AbstractKernels

@@ -14,8 +14,8 @@ import importlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from gradquorum.core.system.release import check_release
 from gradquorum.targets.ray.shutdown import while_connected
-from gradquorum.targets.release import check_release
 
 if TYPE_CHECKING:
     from ray import ObjectRef

@@ -21,6 +21,7 @@ from gradquorum.core.errors import AuthenticationError, ClosedError, GradQuorumE
 from gradquorum.core.system.clock import monotonic
 from gradquorum.core.system.forks import at_fork
 from gradquorum.core.system.locks import new_rlock
+from gradquorum.core.system.release import check_release, this_release
 from gradquorum.core.system.support import require_processes
 from gradquorum.core.system.threads import KeyLocks, after_other_threads
 from gradquorum.targets.channel import (
@@ -31,7 +32,6 @@ from gradquorum.targets.channel import (
     WrongKey,
 )
 from gradquorum.targets.futures import LongWait
-from gradquorum.targets.release import check_release, this_release
 from gradquorum.targets.server.client.connection import Connection
 from gradquorum.targets.server.protocol import messages as m
 from gradquorum.targets.server.protocol.codec import FROM_SERVER, encode, encode_request, from_overviews, to_error

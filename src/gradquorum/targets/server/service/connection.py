@@ -13,8 +13,8 @@ from gradquorum.core.accumulator.control import OPERATIONS, LastSequence, NumAcc
 from gradquorum.core.errors import ClosedError, GradQuorumError, UnavailableError
 from gradquorum.core.system.background import background
 from gradquorum.core.system.clock import monotonic
+from gradquorum.core.system.release import check_release, this_release
 from gradquorum.targets.channel import AUTHENTICATE_SECONDS, BrokenChannel
-from gradquorum.targets.release import check_release, this_release
 from gradquorum.targets.server.protocol.codec import FROM_CLIENT, encode, to_failure
 from gradquorum.targets.server.protocol.messages import (
     Apply,

@@ -9,14 +9,18 @@ from typing import Any, cast
 
 import torch
 
+from gradquorum.core.engine import get_engine
 from gradquorum.core.errors import InvalidArgumentError, no_memory
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.system.cores import num_cores
+from gradquorum.core.system.memfd import MemoryHandle
 from gradquorum.core.system.pages import Bytes
 from gradquorum.pool.fallback import WriteError
 from gradquorum.pool.pickling import decode, set_attributes
 from gradquorum.pool.worker import Parcel, Task
-from gradquorum.torch.modules import sparse_spec, sparse_tables
+from gradquorum.tables.keyed import KeyedTable
+from gradquorum.tables.settings import TableSpec
+from gradquorum.tables.table import TableLayout
 from gradquorum.torch.pool.local.deferred import SharedDeferredUpdates, WorkerDeferredUpdates, workers_weight
 from gradquorum.torch.pool.local.following import Places
 from gradquorum.torch.pool.local.memory import Address, geometry_of, is_mapped, shared_tensor, tracing_writes
@@ -24,8 +28,10 @@ from gradquorum.torch.pool.local.slots import Slots
 from gradquorum.torch.pool.local.storages import SharedStorages
 from gradquorum.torch.pool.local.sums import SharedSums
 from gradquorum.torch.pool.placement import AbstractLink, AbstractPlacement
+from gradquorum.torch.specs import sparse_spec, sparse_tables
 from gradquorum.torch.weights.gradients import TableGradient, has_rows
 from gradquorum.torch.weights.keyed import KeyedWeight
+from gradquorum.torch.weights.module_table import ModuleTable
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 _MEMBER_BYTES = 1 << 17
@@ -99,7 +105,7 @@ class SharedPlacement(AbstractPlacement):
     def reduce(self, thing: Any) -> Any:
         """Return a `__reduce__` tuple that pickles a shared tensor without its values, or `NotImplemented`."""
         if type(thing) is KeyedWeight and any(thing is one for one in self._parameters.values()):
-            return thing.reduce_for_worker()
+            return _reduce_keyed(thing)
         if type(thing) is SparsifiedWeight and thing.policy.sharing is self._deferred and thing.numel():
             arguments = (self._storages.find(thing), *geometry_of(thing)), thing.requires_grad
             return workers_weight, arguments, dict(vars(thing)) or None, None, None, set_attributes
@@ -142,6 +148,17 @@ class SharedPlacement(AbstractPlacement):
         self._sums = None
         with self._deferred.closing():
             self._storages.close()
+
+
+def _reduce_keyed(weight: KeyedWeight) -> tuple[object, ...]:
+    """Pickle a keyed weight without its hooks and its rows. The worker gets a read-only view of the table's memory."""
+    attributes = {name: value for name, value in vars(weight).items() if name not in weight.OWN_ATTRIBUTES}
+    arguments = weight.table, weight.own.table.handle, weight.requires_grad, weight.dtype
+    return _view_keyed, arguments, (attributes, [], [])
+
+
+def _view_keyed(spec: TableSpec, handle: MemoryHandle, requires_grad: bool, dtype: torch.dtype) -> KeyedWeight:
+    return KeyedWeight(ModuleTable(KeyedTable(TableLayout(spec), get_engine(), handle)), requires_grad, dtype)
 
 
 def _views_in(model: torch.nn.Module) -> Iterator[torch.Tensor]:

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.records import IdGroups
 from gradquorum.torch.pool.ray.id_sources import Arrays, Ids, IdSource, arrays_in, find_sources
-from gradquorum.torch.weights.ray import RayTable
+from gradquorum.torch.pool.ray.weight import RayTable
 from gradquorum.torch.weights.table import pick_rows
 
 

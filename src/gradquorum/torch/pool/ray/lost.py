@@ -15,8 +15,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from gradquorum.core.errors import InvalidArgumentError, UnavailableError
+from gradquorum.torch.pool.ray.weight import RayTable
 from gradquorum.torch.weights.keyed import KeyedWeight
-from gradquorum.torch.weights.ray import RayTable
 from gradquorum.torch.weights.state_dicts import SaveGuard
 
 _CHECKPOINT = "_gradquorum_checkpoint"

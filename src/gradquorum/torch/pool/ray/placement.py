@@ -25,10 +25,10 @@ from gradquorum.torch.pool.pickling import bytes_of
 from gradquorum.torch.pool.placement import AbstractLink, AbstractPlacement
 from gradquorum.torch.pool.ray.lookahead import Lookahead
 from gradquorum.torch.pool.ray.tables import RayTables, choose_tables
+from gradquorum.torch.pool.ray.weight import reporting_deaths
 from gradquorum.torch.tensors import check_optimizers
 from gradquorum.torch.weights.gradients import as_slices
 from gradquorum.torch.weights.keyed import is_keyed
-from gradquorum.torch.weights.ray import reporting_deaths
 
 _STAMP = "stamp"
 """The parcel with this key holds the id of the tables' latest update. A worker's lookups wait for that update."""

@@ -12,8 +12,8 @@ from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.targets.ray.client.store import ShardStore
 from gradquorum.targets.ray.protocol.parameters import MemberStep, pack_optimizer
 from gradquorum.torch.gradients import apply_grad, take_grad
+from gradquorum.torch.pool.ray.weight import RayTableGradient, reporting_deaths
 from gradquorum.torch.weights.initializers import Drawing
-from gradquorum.torch.weights.ray import RayTableGradient, reporting_deaths
 
 
 class TableRound:

@@ -31,10 +31,12 @@ from gradquorum.tables.optimizers import SGD, RowOptimizer
 from gradquorum.tables.settings import Keying
 from gradquorum.tables.table import Part, TableLayout
 from gradquorum.torch import _compat
-from gradquorum.torch.modules import Usage, sparse_spec, survey
+from gradquorum.torch.modules import Usage, survey
 from gradquorum.torch.pool.ray.lost import checkpoint_of, guard_module, guard_optimizer, guard_released, unloaded_error
 from gradquorum.torch.pool.ray.optimizers import DENSE_HINT, row_optimizer
 from gradquorum.torch.pool.ray.round import TableRound
+from gradquorum.torch.pool.ray.weight import RayTable, hooks_error, reporting_deaths
+from gradquorum.torch.specs import sparse_spec
 from gradquorum.torch.steps.kinds import columns_of, group_of, num_updates_of, state_of
 from gradquorum.torch.tensors import DTYPES
 from gradquorum.torch.weights.copies import Copies
@@ -42,7 +44,6 @@ from gradquorum.torch.weights.initializers import patch_initializers, uninitiali
 from gradquorum.torch.weights.keyed import KeyedWeight, checksum_of, copies_of, is_keyed
 from gradquorum.torch.weights.module_table import ModuleTable
 from gradquorum.torch.weights.optimizer_check import check_optimizer
-from gradquorum.torch.weights.ray import RayTable, hooks_error, reporting_deaths
 from gradquorum.torch.weights.remote import options_error
 from gradquorum.torch.weights.sparsified import DeferralPolicy, SparsifiedWeight
 from gradquorum.torch.weights.state_dicts import tracking

@@ -6,7 +6,7 @@ checks for that whenever it is used.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Self, SupportsIndex
 
 import numpy as np
@@ -15,25 +15,21 @@ from torch import Tensor
 
 from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.tables.settings import Keying
 from gradquorum.torch import _compat
+from gradquorum.torch.replicas.dense import lost_write
 from gradquorum.torch.weights.base import (
     NEED_NO_VALUES,
     TransparentTensorMeta,
     find,
-    lost_write,
     memory_of,
     name_of,
     replaced,
     written_by,
 )
 from gradquorum.torch.weights.copies import outdated
-from gradquorum.torch.weights.dense import has_values
-from gradquorum.torch.weights.module_table import STATE_KEYS, ModuleTable
-from gradquorum.torch.weights.table import TableWeight
 
 
-class _Source:
+class Source:
     """A member's values in this process.
 
     Attributes:
@@ -65,9 +61,9 @@ class _Source:
 class Entry(Tensor, metaclass=TransparentTensorMeta):
     """A read-only tensor with a member's current values, or a view of one. Its copies are plain tensors."""
 
-    source: _Source
+    source: Source
 
-    def __new__(cls, memory: Tensor, source: _Source) -> Self:
+    def __new__(cls, memory: Tensor, source: Source) -> Self:
         """Watch a plain tensor that `source` keeps current."""
         self: Self = _compat.make_subclass(cls, memory, False)
         self.source = source
@@ -121,36 +117,6 @@ class Entry(Tensor, metaclass=TransparentTensorMeta):
 @torch.inference_mode(False)
 def entry_of(params: Parameters, member: str, like: Tensor) -> Entry:
     """Return a member's entry, with the shape, dtype and device of `like`."""
-    source = _Source(params, member)
+    source = Source(params, member)
     source.memory = source.read().reshape(like.shape).to(like.device, like.dtype)
     return Entry(source.memory, source)
-
-
-@torch.inference_mode(False)
-def entries_of(weight: TableWeight) -> dict[str, Tensor]:
-    """Return a table's entries, under the keys that an ordinary model has for them."""
-    if not weight.table.is_keyed:
-        return {"weight": entry_of(weight.params, weight.member, weight)}
-    source = _Source(weight.params, weight.member)
-    keying: Keying | None = getattr(weight, "keying", None)
-    table = ModuleTable.of(weight.table, keying or Keying.of(None, 0, "", 1, None))
-    table.fill(weight.export_rows(None))
-    state = table.state_dict()
-    if keying is None:  # Only `make_replica` knows how new rows are initialized.
-        del state["seed"], state["init"]
-    return {key: Entry(tensor, source) for key, tensor in state.items()}
-
-
-def check_load(
-    weight: TableWeight, state: Mapping[str, object], prefix: str, missing: list[str], unexpected: list[str]
-) -> None:
-    """Do what `load_state_dict` can do for a read-only table: report its keys, and raise if it would change."""
-    keys = STATE_KEYS if weight.table.is_keyed else ("weight",)
-    unexpected.extend(key for key in state if key.startswith(prefix) and key.removeprefix(prefix) not in keys)
-    if prefix + "weight" not in state:
-        missing.append(prefix + "weight")
-        return
-    for key, entry in entries_of(weight).items():
-        values = state.get(prefix + key, entry)
-        if key in ("ids", "weight") and not (isinstance(values, Tensor) and has_values(memory_of(entry), values)):
-            raise lost_write(weight.member)

@@ -12,17 +12,11 @@ from torch.compiler import is_compiling
 
 from gradquorum.api.parameters import Parameters
 from gradquorum.api.turns import turn
+from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch._compat import unguarded
 from gradquorum.torch.tensors import not_compiled
-from gradquorum.torch.weights.base import (
-    NEED_NO_VALUES,
-    MemberWeight,
-    find,
-    lost_write,
-    name_of,
-    written_by,
-)
+from gradquorum.torch.weights.base import NEED_NO_VALUES, MemberWeight, find, name_of, written_by
 
 
 class Buffer(Protocol):
@@ -311,3 +305,12 @@ class DenseWeight(_Guarded, MemberWeight):
 
     def __repr__(self) -> str:
         return f"Parameter containing:\n{self.detach()!r}"
+
+
+def lost_write(member: str) -> InvalidArgumentError:
+    """Return the error for writing to a replica."""
+    return InvalidArgumentError(
+        f"{member}: a replica's parameters are read-only; a write would be lost, because the values are stored in "
+        "Parameters. Change them in the chief with Parameters.assign or load, or train the model itself with "
+        "gq.torch.WorkerPool"
+    )

@@ -3,24 +3,25 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NoReturn, Protocol, Self
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NoReturn, Protocol, Self, cast
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from gradquorum.api.parameters import Parameters
+from gradquorum.api.parameters import Parameters, store_of
 from gradquorum.core.engine.records import IdGroups
 from gradquorum.core.errors import ClosedError, DeadlineExceededError, InvalidArgumentError, UnavailableError
+from gradquorum.targets.ray.client.store import ShardStore
 from gradquorum.torch import _compat
 from gradquorum.torch._compat import unguarded
+from gradquorum.torch.replicas.table import TableWeight
 from gradquorum.torch.tensors import check_order
 from gradquorum.torch.weights.base import NEED_NO_VALUES, find, name_of
 from gradquorum.torch.weights.copies import Copies
 from gradquorum.torch.weights.initializers import Drawing, as_drawing
-from gradquorum.torch.weights.remote import AbstractRemoteTable
-from gradquorum.torch.weights.table import TableWeight
+from gradquorum.torch.weights.remote import AbstractPoolTable
 
 _HOOKS = frozenset({"register_hook", "register_post_accumulate_grad_hook"})
 _OWN_GRAD: Any = TableWeight.grad
@@ -39,7 +40,7 @@ class _Round(Protocol):
     def fetch_gradients(self) -> None: ...
 
 
-class RayTable(AbstractRemoteTable, TableWeight):
+class RayTable(AbstractPoolTable, TableWeight):
     """An embedding weight whose values are on the shards. Any use of the values but a lookup or an initializer raises.
 
     Attributes:
@@ -86,9 +87,23 @@ class RayTable(AbstractRemoteTable, TableWeight):
             yield self.params
 
     def check_loaded(self, operation: str) -> None:
-        """Raise if the table is from ``meta``, and the program has yet to initialize or load it."""
         if self.table_round is not None:
             self.table_round.check_loaded(operation, self.member)
+
+    def export(self) -> torch.Tensor:
+        with self.current() as params:
+            return torch.from_numpy(params.export(self.member))
+
+    def names_in_pool(self) -> list[str]:
+        return list(self.params._tables)
+
+    def save_pool(self, folder: str, rest: Mapping[str, NDArray[np.generic]] | None = None) -> None:
+        with self.current() as params:
+            cast(ShardStore, store_of(params)).save(folder, is_automatic=False, rest=rest)
+
+    def restore_pool(self, folder: str) -> None:
+        with self.current() as params:
+            store_of(params).restore(folder)
 
     def read_rows(self, ids: NDArray[np.int64], initialize_missing: bool) -> NDArray[Any]:
         if self.copies:
@@ -116,11 +131,9 @@ class RayTable(AbstractRemoteTable, TableWeight):
         return self
 
     def zero_rows(self, ids: list[int]) -> None:
-        """Set padding rows to zeros."""
         self.assign(ids, np.zeros((len(ids), self.table.shape[1]), self.table.dtype))
 
     def raise_no_values(self, what: str) -> NoReturn:
-        """Raise the error for an operation that needs the table's values."""
         cure = "in loss_of, call its module with ids, or create it with sparse=False, so that it stays in the chief"
         if self.table_round is not None:
             cure = f"read, change, save or load it inside `with pool.gathered():`. But {cure}"
