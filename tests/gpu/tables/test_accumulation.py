@@ -30,7 +30,7 @@ def test_a_group_takes_its_gradient(device, kind):
         specs = gqt.module_specs(model) | {"0.weight": kind("float32", model[0].weight.shape, "MEAN_BY_COUNT")}
         group = gq.AccumulatorGroup(specs, device=device)
         with optimizers_for(model, way) as optim:
-            optimizer = optim.SGD(model.parameters(), lr=0.1)
+            optimizer = optim.Adagrad(model.parameters(), lr=0.1)
             loss_of(model, batch(0, model)).backward()
             if way != "plain":
                 gqt.apply_grad(group, model)

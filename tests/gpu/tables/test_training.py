@@ -64,9 +64,8 @@ def test_adam_with_an_l2_penalty_updates_all_rows_without_a_dense_gradient(devic
 
 
 @pytest.mark.parametrize("padding_idx", [None, 0])
-@pytest.mark.parametrize(
-    ("way", "name"), [("enable", "SparseAdam"), ("enable", "Adagrad"), ("sparsify", "SGD"), ("sparsify", "SparseAdam")]
-)
+@pytest.mark.parametrize("name", ["SparseAdam", "Adagrad"])
+@pytest.mark.parametrize("way", WAYS)
 @pytest.mark.filterwarnings("ignore:Sparse invariant checks")
 def test_sparse_gradient_gets_a_fused_update(device, way, name, padding_idx):
     def program(way):
