@@ -278,6 +278,7 @@ class DenseReducer(_Member):
     def distinct_bytes(self, log: Sequence[GpuBlock]) -> int:
         return max(map(torch.numel, _values(log)), default=0) * self._element_bytes
 
+    @raising_memory_error
     def export_block(self, block: GpuBlock) -> DenseParts:
         before_reading([block], current_stream(self._device))
         total = None if block.values is None else as_array(block.values).reshape(-1)
