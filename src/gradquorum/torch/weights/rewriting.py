@@ -27,7 +27,10 @@ _LIKE_OTHER = frozenset({"to", "type_as"})
 
 
 class _Use(NamedTuple):
-    """A supported use of a table. `build` returns its replacement, given the link and a number for the lookup."""
+    """A supported use of a table. `build` returns its replacement, given the link and a number for the lookup.
+
+    The number is 0 only if the graph has no other use.
+    """
 
     node: Node
     build: Callable[[Proxy, int], object]
@@ -51,7 +54,7 @@ def try_rewrite(table: Node, link: Tensor) -> str | None:
             if (use := _as_use(node, one)) is None:
                 return node.target if isinstance(node.target, str) else name_of(node.target)
             uses.append((one, use))
-    for number, (one, (node, build)) in enumerate(uses):
+    for number, (one, (node, build)) in enumerate(uses, start=int(len(uses) > 1)):
         with node.graph.inserting_before(node):
             result = cast(Proxy, build(Proxy(one, GraphAppendingTracer(node.graph)), number)).node
         result.meta.update(node.meta)

@@ -93,10 +93,12 @@ def _read_rows(link: Tensor, ids: Tensor, width: int, dtype: torch.dtype) -> Ten
     return weight.read_rows(ids.long().contiguous())
 
 
-def _set_aside(link: Tensor, ids: Tensor, grad: Tensor, padding_idx: int | None, is_sparse: bool, _: int) -> Tensor:
+def _set_aside(
+    link: Tensor, ids: Tensor, grad: Tensor, padding_idx: int | None, is_sparse: bool, number: int
+) -> Tensor:
     table = _tables[int(link)]
     lookup = Lookup(kernels_on(ids), ids.long().contiguous(), padding_idx, is_sparse)
-    table.gradients().append(lookup.gradient(grad, table.shape))
+    table.gradients().append(lookup.gradient(grad, table.shape, is_only_lookup=number == 0))
     return torch.zeros_like(link)
 
 
