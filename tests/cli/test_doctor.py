@@ -64,7 +64,7 @@ def test_command_exits_silently_on_a_broken_pipe():
     ("fault", "line"), [(None, "ok      this PyTorch passes"), ("why", "FAILED  RuntimeError: why")]
 )
 def test_doctor_reports_the_result_of_the_pytorch_self_check(fault, line, monkeypatch, capsys):
-    self_check = pytest.importorskip("gradquorum.torch.weights.self_check")
+    self_check = pytest.importorskip("gradquorum.torch.weights.sparsified.self_check")
     monkeypatch.setattr("gradquorum.cli.doctor._EXTRAS", {"torch": ("torch", "gradquorum.torch")})
     if fault:
         monkeypatch.setattr(self_check, "find_fault", lambda: fault)

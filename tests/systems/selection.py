@@ -14,7 +14,7 @@ TESTS = Path(__file__).parents[1]
 LINUX_ONLY = [
     "pool",
     "targets",
-    "torch/pool",
+    "torch/workers/pool",
     "cli/test_demo_processes.py",
     "cli/test_demo_ray.py",
     "cli/test_memory.py",

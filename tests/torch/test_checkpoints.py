@@ -25,7 +25,7 @@ torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
 optim = pytest.importorskip("gradquorum.torch.optim")
 models = pytest.importorskip("tests.torch.keyed_model")
-lost = pytest.importorskip("gradquorum.torch.pool.ray.lost")
+lost = pytest.importorskip("gradquorum.torch.workers.pool.ray.lost")
 nn = torch.nn
 
 BATCHES = models.BATCHES

@@ -116,7 +116,7 @@ def _check_processes() -> str:
 def _check_run() -> str:
     """Check that `gradquorum run` can speed up tables with the installed PyTorch."""
     from gradquorum.torch._compat import why_no_ddp_exchange
-    from gradquorum.torch.weights.self_check import find_fault
+    from gradquorum.torch.weights.sparsified.self_check import find_fault
 
     if gq.engine_name != "native":
         return "speeds nothing up without the native engine"

@@ -1,6 +1,6 @@
 """A framework-independent pool of workers that compute the gradients of batches.
 
-Terms used in this package and in `gradquorum.torch.pool`:
+Terms used in this package and in `gradquorum.torch.workers.pool`:
 
 * The *chief* is the user's process. It runs the training loop and sends batches to the workers.
 * A *backend* starts the workers and exchanges messages with them. They are local processes or Ray actors.

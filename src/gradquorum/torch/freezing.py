@@ -19,10 +19,10 @@ from gradquorum.torch.nn.fuse import HOOK_KEY
 from gradquorum.torch.nn.keyed import AbstractKeyedEmbedding
 from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.weights.base import MemberWeight
-from gradquorum.torch.weights.keyed import KeyedWeight, is_keyed
-from gradquorum.torch.weights.remote import AbstractPoolTable
-from gradquorum.torch.weights.sparsified import SparsifiedWeight
-from gradquorum.torch.weights.table import AbstractTableWeight
+from gradquorum.torch.weights.keyed.weight import KeyedWeight, is_keyed
+from gradquorum.torch.weights.placeholders.remote import AbstractPoolTable
+from gradquorum.torch.weights.placeholders.table import AbstractTableWeight
+from gradquorum.torch.weights.sparsified.weight import SparsifiedWeight
 
 
 def freeze(model: nn.Module) -> nn.Module:

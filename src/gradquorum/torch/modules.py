@@ -7,7 +7,7 @@ from typing import NamedTuple
 import torch
 
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.torch.weights.keyed import is_keyed
+from gradquorum.torch.weights.keyed.weight import is_keyed
 
 EMBEDDINGS = (torch.nn.Embedding, torch.nn.EmbeddingBag)
 

@@ -135,7 +135,7 @@ class _TorchUpdate(AbstractUpdate):
         self.params, self.tensor_ids = _in_user_structure(group, self._params), frozenset(stepped)
 
     def __call__(self, gradient: Any, step: int) -> None:
-        from gradquorum.torch.assignment import grad_for
+        from gradquorum.torch.workers.assignment import grad_for
 
         for name, parameter in self._params.items():
             member = _member(gradient, name)

@@ -12,8 +12,8 @@ import pytest
 import gradquorum as gq
 
 torch = pytest.importorskip("torch")
-bypasses = pytest.importorskip("gradquorum.torch.weights.bypasses")
-sparsified = pytest.importorskip("gradquorum.torch.weights.sparsified")
+bypasses = pytest.importorskip("gradquorum.torch.weights.sparsified.bypasses")
+sparsified = pytest.importorskip("gradquorum.torch.weights.sparsified.weight")
 nn, gqt = torch.nn, gq.torch
 
 ROWS = 1 << 16

@@ -438,7 +438,7 @@ def test_backlog_is_shorter_where_a_flush_is_cheap(shape, capacity):
 
 def test_self_check_does_not_start_autograds_engine(monkeypatch):
     """On a machine with a GPU, the engine starts threads, and then refuses to run in a forked child."""
-    from gradquorum.torch.weights.self_check import find_fault
+    from gradquorum.torch.weights.sparsified.self_check import find_fault
 
     monkeypatch.setattr(torch.autograd, _compat.RUN_BACKWARD, None)
     assert find_fault() is None
@@ -660,7 +660,7 @@ def test_log_names_a_replaced_weight_and_a_slow_option(caplog):
     ],
 )
 def test_failed_self_check_warns_once_and_falls_back_to_pytorch(name, stand_in, cause, monkeypatch, caplog, request):
-    from gradquorum.torch.weights.self_check import passes_check
+    from gradquorum.torch.weights.sparsified.self_check import passes_check
 
     passes_check.cache_clear()
     request.addfinalizer(passes_check.cache_clear)

@@ -37,7 +37,7 @@ def deferral_history():
 @pytest.fixture
 def always_defer(monkeypatch):
     """Defer updates however many rows are touched, because a batch touches many of the 14 entities in Nations."""
-    monkeypatch.setattr("gradquorum.torch.weights.sparsified._MOST_TOUCHED", 1)
+    monkeypatch.setattr("gradquorum.torch.weights.sparsified.weight._MOST_TOUCHED", 1)
 
 
 def test_pykeen_pipeline_with_evaluation_gives_the_same_results(deferral_history, always_defer):

@@ -82,7 +82,7 @@ def test_group_that_changes_an_unknown_option_falls_back_to_pytorch(later, monke
 
 @pytest.mark.linux
 def test_keyed_tables_and_tables_on_ray_reject_an_unknown_option(later):
-    row_optimizer = pytest.importorskip("gradquorum.torch.pool.ray.optimizers").row_optimizer
+    row_optimizer = pytest.importorskip("gradquorum.torch.workers.pool.ray.optimizers").row_optimizer
     later("Adagrad")
     table = gqt.KeyedEmbedding(2)
     optimizer = gqt.optim.Adagrad([{"params": table.parameters(), "cautious": 0.5}])

@@ -245,7 +245,7 @@ def test_sparse_adam_gives_an_added_group_a_weight_decay_for_loggers():
     ],
 )
 def test_sparse_adam_decays_a_table_on_ray_as_in_one_process(module, options, in_group, expected):
-    row_optimizer = pytest.importorskip("gradquorum.torch.pool.ray.optimizers").row_optimizer
+    row_optimizer = pytest.importorskip("gradquorum.torch.workers.pool.ray.optimizers").row_optimizer
     optimizer = module.SparseAdam([{"params": [table_with_gradient()], "weight_decay": in_group}], **options)
     assert row_optimizer("table", optimizer, optimizer.param_groups[0]).weight_decay == expected
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.launcher.support import PYTHON
 from tests.torch.ddp import launching
-from tests.torch.pool import geometric
+from tests.torch.workers.pool import geometric
 
 pytestmark = pytest.mark.linux
 

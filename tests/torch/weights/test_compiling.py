@@ -22,8 +22,8 @@ from torch._dynamo.testing import CompileCounterWithBackend  # noqa: E402
 from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 from gradquorum.torch import _compat  # noqa: E402
-from gradquorum.torch.weights import row_operators  # noqa: E402
 from gradquorum.torch.weights.gradients import has_rows  # noqa: E402
+from gradquorum.torch.weights.sparsified import row_operators  # noqa: E402
 from tests.torch.weights.programs import is_deferring  # noqa: E402
 
 ROWS, DIM = 1 << 15, 8
@@ -270,7 +270,7 @@ def test_lookup_sees_an_earlier_write_through_a_state_dict():
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_compiled_autograd_gets_the_whole_table_in_one_graph(monkeypatch):
-    monkeypatch.setattr("gradquorum.torch.weights.compiling._has_precompiled", False)
+    monkeypatch.setattr("gradquorum.torch.weights.sparsified.compiling._has_precompiled", False)
     model, plain = gqt.sparsify(Model()), Model()
     compiler = torch.compile(backend="aot_eager", fullgraph=True)
     with torch._dynamo.compiled_autograd._enable(compiler):
@@ -281,7 +281,7 @@ def test_compiled_autograd_gets_the_whole_table_in_one_graph(monkeypatch):
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_table_stays_plain_if_only_the_backward_pass_is_compiled(monkeypatch):
-    monkeypatch.setattr("gradquorum.torch.weights.compiling._has_precompiled", False)
+    monkeypatch.setattr("gradquorum.torch.weights.sparsified.compiling._has_precompiled", False)
     compiler = torch.compile(backend="aot_eager", fullgraph=True)
     table = nn.Embedding(ROWS, 8)
     optimizer = torch.optim.Adam(table.parameters())
@@ -436,7 +436,7 @@ def test_export_names_none_of_our_operators_and_training_goes_on(strict):
 
 @pytest.mark.parametrize("cause", ["an older PyTorch", "aot_compile"])
 def test_enable_leaves_tables_plain_for_code_that_cannot_run_through_us(cause, monkeypatch):
-    monkeypatch.setattr("gradquorum.torch.weights.compiling._has_precompiled", False)
+    monkeypatch.setattr("gradquorum.torch.weights.sparsified.compiling._has_precompiled", False)
     model = Model()
     optimizer = torch.optim.AdamW(model.parameters(), 0.01)
     with gqt.enable(quiet=True), contextlib.ExitStack() as stack:

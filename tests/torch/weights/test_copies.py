@@ -370,7 +370,7 @@ def test_failed_save_of_any_object_leaves_the_earlier_file(tmp_path, holder):
 
 
 def test_save_searches_for_copies_only_while_one_is_alive(monkeypatch):
-    copies, searched = importlib.import_module("gradquorum.torch.weights.copies"), []
+    copies, searched = importlib.import_module("gradquorum.torch.weights.keyed.copies"), []
     monkeypatch.setattr(copies, "_followed", type(copies._followed)())
     monkeypatch.setattr(copies, "_containers_in", lambda saved: searched.append(saved) or [])
     state = start_numbered()[0].state_dict()

@@ -15,7 +15,7 @@ from tests.interpreters import TORCH, run_python
 
 torch = pytest.importorskip("torch")
 is_deferring = pytest.importorskip("tests.torch.weights.programs").is_deferring
-make_plain = pytest.importorskip("gradquorum.torch.weights.sparsified").make_plain
+make_plain = pytest.importorskip("gradquorum.torch.weights.sparsified.weight").make_plain
 gradients = pytest.importorskip("gradquorum.torch.weights.gradients")
 num_users = pytest.importorskip("gradquorum.torch._compat").num_users
 functional = torch.nn.functional

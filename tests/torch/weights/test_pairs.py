@@ -33,7 +33,7 @@ def table_is_large(monkeypatch):
     """Let checkpoints and pools treat the table as a large tensor, and the other parameters as small ones."""
     monkeypatch.setattr("gradquorum.tables.checkpoint.SPLIT_BYTES", 1000)
     monkeypatch.setattr("gradquorum.tables.checkpoint._SPLIT_PART_BYTES", 1500)
-    monkeypatch.setattr("gradquorum.torch.pool.local.placement._MEMBER_BYTES", 1000)
+    monkeypatch.setattr("gradquorum.torch.workers.pool.local.placement._MEMBER_BYTES", 1000)
 
 
 def use_at_random(program, num_features):

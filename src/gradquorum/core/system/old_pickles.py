@@ -22,8 +22,11 @@ MOVED = {
     "targets.ray.where": ["targets.ray.options"],
     "torch.fused_bags": ["torch.nn.fuse"],
     "torch.keyed_gradient": ["torch.weights.gradients"],
-    "torch.keyed_weight": ["torch.weights.keyed"],
-    "torch.module_table": ["torch.weights.module_table"],
+    "torch.keyed_weight": ["torch.weights.keyed.weight"],
+    "torch.module_table": ["torch.weights.keyed.module_table"],
+    "torch.pool": [],
+    "torch.pool.chief": ["torch.workers.pool.chief"],
+    "torch.weights.module_table": ["torch.weights.keyed.module_table"],
     "training.worker": ["typing"],
     "workers": ["api.workers"],
 }
@@ -37,7 +40,7 @@ class _AliasImporter:
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         if name.startswith(_PREFIX) and name.removeprefix(_PREFIX) in MOVED:
-            return ModuleSpec(name, self)  # type: ignore[arg-type] # Importing importlib.abc is too slow.
+            return ModuleSpec(name, self, is_package=True)  # type: ignore[arg-type] # importlib.abc loads slowly.
         return None
 
     def create_module(self, spec: ModuleSpec) -> None:

@@ -17,15 +17,15 @@ from gradquorum.torch.kernels.choice import kernels_for
 from gradquorum.torch.kernels.sizes import is_small_on_gpu
 from gradquorum.torch.patches import SWAP_TENSORS, Function, Patches
 from gradquorum.torch.report import IS_HELD, TableLog
-from gradquorum.torch.weights.bypasses import patch_bypasses
-from gradquorum.torch.weights.compiling import needs_plain_tables, precede_exports
 from gradquorum.torch.weights.gradients import TableGradient
-from gradquorum.torch.weights.moments import state_to_save
-from gradquorum.torch.weights.self_check import passes_check
-from gradquorum.torch.weights.sparsified import SparsifiedWeight, make_plain, make_sparsified, unpatch_if_unused
+from gradquorum.torch.weights.sparsified.bypasses import patch_bypasses
+from gradquorum.torch.weights.sparsified.compiling import needs_plain_tables, precede_exports
+from gradquorum.torch.weights.sparsified.moments import state_to_save
+from gradquorum.torch.weights.sparsified.self_check import passes_check
+from gradquorum.torch.weights.sparsified.watched import Attributes
+from gradquorum.torch.weights.sparsified.weight import SparsifiedWeight, make_plain, make_sparsified, unpatch_if_unused
 from gradquorum.torch.weights.state_dicts import swap_untracked
 from gradquorum.torch.weights.swapping import is_accumulator_kept, run_with_predecessors
-from gradquorum.torch.weights.watched import Attributes
 
 IS_PRECOMPILED = "the program has compiled code that needs plain tables, as from aot_compile or compiled autograd"
 

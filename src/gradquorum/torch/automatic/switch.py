@@ -32,7 +32,7 @@ from gradquorum.torch.automatic.matrices import Matrices
 from gradquorum.torch.patches import SWAP_TENSORS, TO_DLPACK, Function, Patches
 from gradquorum.torch.report import ledger
 from gradquorum.torch.weights.addresses import watch_parameters
-from gradquorum.torch.weights.cuda_graphs import watch_cuda_graphs
+from gradquorum.torch.weights.sparsified.cuda_graphs import watch_cuda_graphs
 from gradquorum.torch.weights.state_dicts import save_and_track, track
 
 if TYPE_CHECKING:
@@ -96,7 +96,7 @@ class _Switch:
     def _watch_compiler(self, _module: object = None) -> None:
         """Patch Dynamo before its first graph. Importing it now would cost every program a second or more."""
         if _compat.DYNAMO in sys.modules and self.defers is not None:
-            from gradquorum.torch.weights.compiling import watch_compiler
+            from gradquorum.torch.weights.sparsified.compiling import watch_compiler
 
             watch_compiler(self._patches)
         elif not self._awaits_compiler:

@@ -16,7 +16,7 @@ from gradquorum.torch.kernels.sizes import is_small_on_gpu
 from gradquorum.torch.report import TableLog
 from gradquorum.torch.steps.arrays import why_unfit
 from gradquorum.torch.steps.stepper import Group
-from gradquorum.torch.weights.sparsified import SparsifiedWeight
+from gradquorum.torch.weights.sparsified.weight import SparsifiedWeight
 
 _FULL_UPDATES = 8
 """After more than this many consecutive full updates, a table is paused."""

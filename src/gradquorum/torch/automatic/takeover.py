@@ -31,9 +31,9 @@ from gradquorum.torch.steps.kinds import STEPPERS
 from gradquorum.torch.steps.rows import SGDStepper, SparseAdamStepper
 from gradquorum.torch.steps.stepper import AbstractStepper, Group, why_not_on_gpu, with_groups
 from gradquorum.torch.tensors import for_numpy
-from gradquorum.torch.weights.compiling import needs_plain_tables
 from gradquorum.torch.weights.gradients import has_rows
-from gradquorum.torch.weights.sparsified import HAS_PENALTY, SparsifiedWeight, why_dense
+from gradquorum.torch.weights.sparsified.compiling import needs_plain_tables
+from gradquorum.torch.weights.sparsified.weight import HAS_PENALTY, SparsifiedWeight, why_dense
 
 _FEW_ROWS = 1024
 """If a sparse gradient has fewer rows than this, PyTorch's SGD takes less time than our Python overhead alone."""

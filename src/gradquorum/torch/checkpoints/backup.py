@@ -24,9 +24,9 @@ from gradquorum.torch.checkpoints import custom
 from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.tensors import address_of
 from gradquorum.torch.weights.base import MemberWeight
-from gradquorum.torch.weights.keyed import KeyedWeight
+from gradquorum.torch.weights.keyed.weight import KeyedWeight
 from gradquorum.torch.weights.partial import PartialTensor
-from gradquorum.torch.weights.remote import AbstractPoolTable
+from gradquorum.torch.weights.placeholders.remote import AbstractPoolTable
 
 _CHUNK_ELEMENTS = 1 << 20
 """The number of elements that are in memory at a time."""

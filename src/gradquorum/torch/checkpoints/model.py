@@ -17,8 +17,8 @@ from gradquorum.torch.modules import Usage
 from gradquorum.torch.nn.keyed import AbstractKeyedEmbedding
 from gradquorum.torch.sharding.shard import FixedShard
 from gradquorum.torch.tensors import SUPPORTED_DTYPES
-from gradquorum.torch.weights.sparsified import SparsifiedWeight
-from gradquorum.torch.weights.watched import flushed_memory
+from gradquorum.torch.weights.sparsified.watched import flushed_memory
+from gradquorum.torch.weights.sparsified.weight import SparsifiedWeight
 
 StateDict = dict[str, Any]
 

@@ -20,8 +20,8 @@ from gradquorum.torch.sharding.optimizers import ShardState, set_shard_state, sh
 from gradquorum.torch.sharding.shard import AbstractShard
 from gradquorum.torch.sharding.weight import ShardedTable, groups_in
 from gradquorum.torch.steps.kinds import group_of
-from gradquorum.torch.weights.keyed import KeyedWeight
-from gradquorum.torch.weights.moments import flush_moments
+from gradquorum.torch.weights.keyed.weight import KeyedWeight
+from gradquorum.torch.weights.sparsified.moments import flush_moments
 
 
 @contextlib.contextmanager

@@ -23,8 +23,8 @@ from gradquorum.torch.sharding.shard import FixedShard, per_row_entries
 from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.steps.kinds import columns_of, group_of, num_updates_of, state_of, state_rule
 from gradquorum.torch.tensors import SUPPORTED_DTYPES
-from gradquorum.torch.weights.keyed import KeyedWeight
-from gradquorum.torch.weights.moments import flush_moments
+from gradquorum.torch.weights.keyed.weight import KeyedWeight
+from gradquorum.torch.weights.sparsified.moments import flush_moments
 
 _LISTED = "columns:"
 """If a sharded table's optimizer has no equivalent, the manifest lists the columns of its state after this prefix."""

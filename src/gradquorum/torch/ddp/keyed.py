@@ -17,7 +17,7 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.ddp.tables import Table
 from gradquorum.torch.modules import survey
-from gradquorum.torch.weights.keyed import KeyedWeight
+from gradquorum.torch.weights.keyed.weight import KeyedWeight
 
 
 @contextlib.contextmanager

@@ -23,7 +23,7 @@ from gradquorum.torch.ddp.stand_ins import StandIns, replace_reducer
 from gradquorum.torch.ddp.tables import Layout, Table
 from gradquorum.torch.report import ledger
 from gradquorum.torch.sharding.group import ShardGroup
-from gradquorum.torch.weights.sparsified import SparsifiedWeight
+from gradquorum.torch.weights.sparsified.weight import SparsifiedWeight
 
 
 class SparseReducer:

@@ -15,9 +15,9 @@ from gradquorum.torch.modules import Usage, survey
 from gradquorum.torch.nn.sparsify import is_small
 from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, gradient_dtype
 from gradquorum.torch.weights.gradients import KeyedGradient, RowGradient, TableGradient, has_rows
-from gradquorum.torch.weights.keyed import KeyedWeight
+from gradquorum.torch.weights.keyed.weight import KeyedWeight
 from gradquorum.torch.weights.row_operations import Rows
-from gradquorum.torch.weights.sparsified import SparsifiedWeight
+from gradquorum.torch.weights.sparsified.weight import SparsifiedWeight
 
 
 class Layout(enum.Enum):

@@ -16,12 +16,12 @@ from gradquorum.torch.kernels.sizes import is_small_on_gpu
 from gradquorum.torch.modules import survey
 from gradquorum.torch.report import ledger
 from gradquorum.torch.tensors import SUPPORTED_DTYPES
-from gradquorum.torch.weights.alignment import try_align
-from gradquorum.torch.weights.cuda_graphs import watch_cuda_graphs_from_now_on
-from gradquorum.torch.weights.kept import unwatch_kept_tensors
 from gradquorum.torch.weights.optimizer_check import watch_optimizers
-from gradquorum.torch.weights.self_check import passes_check
-from gradquorum.torch.weights.sparsified import SparsifiedWeight, make_plain, make_sparsified
+from gradquorum.torch.weights.sparsified.alignment import try_align
+from gradquorum.torch.weights.sparsified.cuda_graphs import watch_cuda_graphs_from_now_on
+from gradquorum.torch.weights.sparsified.kept import unwatch_kept_tensors
+from gradquorum.torch.weights.sparsified.self_check import passes_check
+from gradquorum.torch.weights.sparsified.weight import SparsifiedWeight, make_plain, make_sparsified
 
 M = TypeVar("M", bound=nn.Module | Tensor)
 

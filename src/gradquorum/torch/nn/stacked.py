@@ -16,8 +16,8 @@ from gradquorum.torch import _compat
 from gradquorum.torch.nn.embeddings import check_mode
 from gradquorum.torch.nn.stacked_ids import Layout, join_bags
 from gradquorum.torch.tensors import address_of
-from gradquorum.torch.weights.remote import AbstractRemoteTable
-from gradquorum.torch.weights.sparsified import SparsifiedWeight
+from gradquorum.torch.weights.placeholders.remote import AbstractRemoteTable
+from gradquorum.torch.weights.sparsified.weight import SparsifiedWeight
 
 E = TypeVar("E", nn.Embedding, nn.EmbeddingBag)
 

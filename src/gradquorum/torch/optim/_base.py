@@ -17,9 +17,9 @@ from gradquorum.torch.sharding.optimizers import groups_with_shards, whole_state
 from gradquorum.torch.steps.kinds import counts_steps
 from gradquorum.torch.steps.stepper import AbstractStepper, Group, with_groups
 from gradquorum.torch.tensors import DTYPES
-from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight, is_keyed
-from gradquorum.torch.weights.module_table import check_optimizer_state
-from gradquorum.torch.weights.moments import state_to_save
+from gradquorum.torch.weights.keyed.module_table import check_optimizer_state
+from gradquorum.torch.weights.keyed.weight import OPTIMIZERS, KeyedWeight, is_keyed
+from gradquorum.torch.weights.sparsified.moments import state_to_save
 
 if TYPE_CHECKING:  # A type checker infers `list[FusedOptimizer]` for a list of our optimizers.
     _Base = Optimizer

@@ -14,8 +14,8 @@ from gradquorum.torch.modules import Usage, survey
 from gradquorum.torch.nn.sparsify import is_small
 from gradquorum.torch.sharding.group import GROUPS
 from gradquorum.torch.tensors import SUPPORTED_DTYPES, gradient_dtype
-from gradquorum.torch.weights.keyed import KeyedWeight
-from gradquorum.torch.weights.sparsified import SparsifiedWeight
+from gradquorum.torch.weights.keyed.weight import KeyedWeight
+from gradquorum.torch.weights.sparsified.weight import SparsifiedWeight
 
 _logger = logging.getLogger("gradquorum")
 

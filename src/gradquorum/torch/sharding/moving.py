@@ -24,11 +24,11 @@ from gradquorum.torch.sharding.optimizers import set_shard_state, shard_state
 from gradquorum.torch.sharding.shard import AbstractShard, FixedShard, KeyedShard, per_row_entries
 from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.weights.base import memory_of
-from gradquorum.torch.weights.copies import Copies
-from gradquorum.torch.weights.initializers import patch_initializers
-from gradquorum.torch.weights.keyed import KeyedWeight, checksum_of
+from gradquorum.torch.weights.keyed.copies import Copies
+from gradquorum.torch.weights.keyed.weight import KeyedWeight, checksum_of
 from gradquorum.torch.weights.optimizer_check import watch_optimizers
-from gradquorum.torch.weights.sparsified import SparsifiedWeight, make_plain
+from gradquorum.torch.weights.placeholders.initializers import patch_initializers
+from gradquorum.torch.weights.sparsified.weight import SparsifiedWeight, make_plain
 from gradquorum.torch.weights.state_dicts import SaveGuard, tracking
 from gradquorum.torch.weights.swapping import (
     free_for_swap,

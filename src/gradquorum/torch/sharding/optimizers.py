@@ -20,8 +20,8 @@ from gradquorum.torch.sharding.group import GROUPS, parts_in
 from gradquorum.torch.sharding.shard import AbstractShard, State
 from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.weights.partial import InMemory, PartialTensor
+from gradquorum.torch.weights.placeholders.tracing import is_traced
 from gradquorum.torch.weights.row_operations import Rows
-from gradquorum.torch.weights.tracing import is_traced
 
 _SHARDED_STATE = (
     "an optimizer's state that is sharded over the ranks; read or change it inside `with ddp.gathered(optimizer):`"

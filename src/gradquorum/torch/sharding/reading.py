@@ -20,8 +20,8 @@ from gradquorum.torch import _compat
 from gradquorum.torch.sharding.channel import Announcement, Headers, Ints
 from gradquorum.torch.sharding.routing import NO_IDS, Route, Router, no_rows, take
 from gradquorum.torch.sharding.shard import AbstractShard
-from gradquorum.torch.weights.keyed import copies_of
-from gradquorum.torch.weights.table import Fetched, pick_rows
+from gradquorum.torch.weights.keyed.weight import copies_of
+from gradquorum.torch.weights.placeholders.table import Fetched, pick_rows
 
 Found = dict[AbstractShard, Floats]
 

@@ -22,14 +22,14 @@ from gradquorum.tables.share import Share, Slots, slices
 from gradquorum.torch.report import ledger
 from gradquorum.torch.sharding.channel import Channel, Ints
 from gradquorum.torch.tensors import as_array, as_sparse, with_huge_pages
-from gradquorum.torch.weights.copies import Copies
 from gradquorum.torch.weights.gradients import KeyedGradient, TableGradient
-from gradquorum.torch.weights.initializers import Drawing, uninitialized_error
-from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight
-from gradquorum.torch.weights.module_table import ModuleTable, remove_from_state
+from gradquorum.torch.weights.keyed.copies import Copies
+from gradquorum.torch.weights.keyed.module_table import ModuleTable, remove_from_state
+from gradquorum.torch.weights.keyed.weight import OPTIMIZERS, KeyedWeight
+from gradquorum.torch.weights.placeholders.initializers import Drawing, uninitialized_error
 from gradquorum.torch.weights.row_operations import Rows
-from gradquorum.torch.weights.sparsified import SparsifiedWeight
-from gradquorum.torch.weights.watched import flushed_memory
+from gradquorum.torch.weights.sparsified.watched import flushed_memory
+from gradquorum.torch.weights.sparsified.weight import SparsifiedWeight
 
 State = dict[str, Any]
 """An optimizer's state for one parameter."""

@@ -24,10 +24,10 @@ from gradquorum.torch.sharding.shard import AbstractShard, FixedShard
 from gradquorum.torch.sharding.writes import as_write, split_index
 from gradquorum.torch.tensors import DTYPES, not_compiled
 from gradquorum.torch.weights.base import NEED_NO_VALUES, find, name_of
-from gradquorum.torch.weights.lookups import embed
-from gradquorum.torch.weights.remote import AbstractRemoteTable
+from gradquorum.torch.weights.placeholders.lookups import embed
+from gradquorum.torch.weights.placeholders.remote import AbstractRemoteTable
+from gradquorum.torch.weights.placeholders.table import CONVERSIONS
 from gradquorum.torch.weights.row_operations import Rows
-from gradquorum.torch.weights.table import CONVERSIONS
 
 
 class ShardedTable(AbstractRemoteTable):

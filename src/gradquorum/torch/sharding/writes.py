@@ -18,9 +18,9 @@ from gradquorum.torch.patches import Function
 from gradquorum.torch.sharding.channel import Ints
 from gradquorum.torch.sharding.shard import FixedShard
 from gradquorum.torch.weights.base import name_of
-from gradquorum.torch.weights.initializers import as_drawing
-from gradquorum.torch.weights.remote import AbstractRemoteTable
-from gradquorum.torch.weights.watched import flushed_memory
+from gradquorum.torch.weights.placeholders.initializers import as_drawing
+from gradquorum.torch.weights.placeholders.remote import AbstractRemoteTable
+from gradquorum.torch.weights.sparsified.watched import flushed_memory
 
 Write = Callable[[], None]
 

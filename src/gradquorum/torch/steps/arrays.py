@@ -17,10 +17,10 @@ from gradquorum.tables.keyed import KeyedTable
 from gradquorum.torch.kernels.choice import kernels_for, kernels_on
 from gradquorum.torch.kernels.devices import is_on_gpu
 from gradquorum.torch.tensors import DTYPES, SUPPORTED_DTYPES, for_numpy
-from gradquorum.torch.weights.alignment import try_align
 from gradquorum.torch.weights.gradients import KeyedGradient, TableGradient, has_rows
-from gradquorum.torch.weights.keyed import USE_OUR_CHECKPOINTS, KeyedWeight
-from gradquorum.torch.weights.sparsified import SparsifiedWeight
+from gradquorum.torch.weights.keyed.weight import USE_OUR_CHECKPOINTS, KeyedWeight
+from gradquorum.torch.weights.sparsified.alignment import try_align
+from gradquorum.torch.weights.sparsified.weight import SparsifiedWeight
 
 _PLAIN = (torch.Tensor, torch.nn.Parameter)
 

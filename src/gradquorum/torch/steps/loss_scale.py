@@ -10,8 +10,8 @@ from torch.optim import Optimizer
 
 from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.gradients import divide_in_place
-from gradquorum.torch.weights.keyed import KeyedWeight
-from gradquorum.torch.weights.sparsified import SparsifiedWeight
+from gradquorum.torch.weights.keyed.weight import KeyedWeight
+from gradquorum.torch.weights.sparsified.weight import SparsifiedWeight
 
 
 def is_scaled(optimizer: Optimizer) -> bool:

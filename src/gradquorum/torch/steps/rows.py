@@ -20,11 +20,11 @@ from gradquorum.torch import _compat
 from gradquorum.torch.kernels.devices import is_on_gpu
 from gradquorum.torch.steps.arrays import FusedStep, KeyedStep, is_supported
 from gradquorum.torch.steps.stepper import AbstractStepper, Action, Group
-from gradquorum.torch.weights.alignment import try_align
 from gradquorum.torch.weights.gradients import has_rows
-from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight
-from gradquorum.torch.weights.sparsified import SparsifiedWeight
-from gradquorum.torch.weights.tracing import is_traced
+from gradquorum.torch.weights.keyed.weight import OPTIMIZERS, KeyedWeight
+from gradquorum.torch.weights.placeholders.tracing import is_traced
+from gradquorum.torch.weights.sparsified.alignment import try_align
+from gradquorum.torch.weights.sparsified.weight import SparsifiedWeight
 
 if TYPE_CHECKING:
     from gradquorum._native import UpdateBatch

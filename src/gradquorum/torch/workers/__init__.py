@@ -1,0 +1,1 @@
+"""The accumulator and its workers in PyTorch. This half builds on the optimizers, which import nothing from it."""
