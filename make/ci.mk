@@ -1,6 +1,6 @@
 # The targets that only .ci/run and GitHub's workflows need.
 
-.PHONY: build-main build-all build-versions build-estimator build-fuzzers build-sanitized test-adapters lint-workflows
+.PHONY: build-main build-all build-versions build-estimator build-fuzzers build-sanitized lint-workflows
 
 # --- Builds without their tests, which .ci/run starts early -----------------------------------------------------------
 
@@ -17,13 +17,6 @@ build-sanitized: $(MAIN)/.package $(SANITIZED)/.group-test
 	$(call build_cpp_tests,thread,$(SHORT_CPP_TESTS))
 
 # --- GitHub's workflows -----------------------------------------------------------------------------------------------
-
-# Pull requests run this selection. It is a part of test-frameworks.
-ADAPTER_TESTS := $(call test_files,torch/sharding,checkpoints table_contract training) $(call test_files,keras,fit files) \
-                 $(call test_files,tensorflow,checkpoint eager keras_model model_attributes sync_replicas)
-test-adapters: $(ALL)/.group-test $(ALL)/.group-frameworks
-	$(call run_tests,$(ALL)/bin/python,--tier ci --require-all $(ADAPTER_TESTS) -m "not ray",$(CONFINED))
-	$(PASSED)
 
 # The version is exact, so that a new release never breaks a commit that passed.
 ACTIONLINT_VERSION := 1.7.12

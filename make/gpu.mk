@@ -1,6 +1,6 @@
 # The code for GPUs: on a real one, and in Triton's interpreter.
 
-.PHONY: test-gpu bench-gpu test-interpreter check-gpu
+.PHONY: test-gpu bench-gpu check-gpu
 
 # A machine with a GPU has its own build of PyTorch, and often no network. So these targets install nothing, and use
 # the Python that is there. It needs gradquorum with its dependencies, and for the tests, the dependency group `test`.
@@ -19,8 +19,5 @@ test-gpu: check-gpu
 bench-gpu: check-gpu
 	$(GPU_PYTHON) -m benchmarks.gpu $(BENCH_ARGS)
 
-test-interpreter soak-interpreter: export CUDA_VISIBLE_DEVICES :=
-test-interpreter soak-interpreter: export OMP_WAIT_POLICY := passive
-test-interpreter: $(ALL)/.group-test $(ALL)/.group-frameworks
-	$(call run_tests,$(ALL)/bin/python,--tier ci --require-all $(GPU_TESTS))
-	$(PASSED)
+# With this prefix, tests/gpu runs in the interpreter, even if the machine has a GPU.
+INTERPRETED := env CUDA_VISIBLE_DEVICES= OMP_WAIT_POLICY=passive

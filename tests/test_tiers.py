@@ -54,6 +54,7 @@ def suite(pytester, monkeypatch):
         "long",
         "no_ray",
         "one_case",
+        "optimizers",
         "quick",
         "ray",
         "reference",
@@ -152,6 +153,17 @@ def test_quick_tier_runs_only_unmarked_tests_of_the_listed_pytorch_files(suite, 
     assert collect(suite, "adapter") == ["test_plain"]
     run(suite, "adapter", "-s").stdout.no_fnmatch_line("*imported*")
     assert collect(suite, "--tier=ci", "-m", "frameworks and not quick") == ["test_slow", "test_library", "test_other"]
+
+
+def test_optimizers_half_has_no_test_of_workers_or_ray(suite, monkeypatch):
+    files = {
+        "adapter/test_adam": "import pytest\ndef test_step(): ...\n@pytest.mark.ray\ndef test_on_ray(): ...",
+        "adapter/workers/test_pool": "def test_pool(): ...",
+    }
+    folder = suite.makepyfile(**files).parent
+    monkeypatch.setattr(tiers, "TORCH_FOLDER", folder)
+    monkeypatch.setattr(tiers, "OPTIMIZER_FOLDERS", [folder])
+    assert collect(suite, "--tier=ci", "-m", "optimizers") == ["test_step"]
 
 
 @pytest.mark.parametrize(("tier", "expected"), [("quick", 100), ("ci", 100), ("long", 100), ("soak", 1000)])

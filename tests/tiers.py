@@ -28,6 +28,7 @@ FRAMEWORK_FOLDERS = [Path(__file__).with_name(name) for name in ("jax", "keras",
 
 GPU_FOLDER = Path(__file__).with_name("gpu")
 TORCH_FOLDER = Path(__file__).with_name("torch")
+OPTIMIZER_FOLDERS = [GPU_FOLDER / "tables", TORCH_FOLDER, *map(Path(__file__).with_name, ("keras", "launcher"))]
 QUICK_TORCH_FILES = {
     TORCH_FOLDER / "nn/test_fuse.py",
     TORCH_FOLDER / "nn/test_keyed.py",
@@ -95,6 +96,12 @@ def _is_quick(case):
     return case.path in QUICK_TORCH_FILES or not _is_marked(case, "frameworks")
 
 
+def _is_for_optimizers(case):
+    """Return whether `make test-optimizers` runs a case. `make test-workers` runs all others."""
+    is_inside = any(case.path.is_relative_to(folder) for folder in OPTIMIZER_FOLDERS)
+    return is_inside and not case.path.is_relative_to(TORCH_FOLDER / "workers") and not _is_marked(case, "ray")
+
+
 def _too_long_for_ci(cases):
     """Return the cases marked `long`, and all but one case of each test marked `one_case`."""
     expensive = [case for case in cases if _is_marked(case, LONG, "one_case")]
@@ -154,6 +161,8 @@ def pytest_collection_modifyitems(config, items):
             case.add_marker("ray")
         if any(case.path.is_relative_to(folder) for folder in FRAMEWORK_FOLDERS):
             case.add_marker("frameworks")
+        if _is_for_optimizers(case):
+            case.add_marker("optimizers")
         if _is_on_reference(case):
             case.add_marker("reference")
 

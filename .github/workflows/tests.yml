@@ -19,7 +19,10 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+        runner: [ubuntu-24.04]
+        targets: [lint test-optimizers sanitize-cpp, test-workers]
+        include:
+          - { runner: ubuntu-24.04-arm, targets: test sanitize-cpp }
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     steps:
@@ -29,15 +32,15 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version-file: .python-version
-      - name: Install Clang and its fuzzer
-        run: sudo apt-get update && sudo apt-get install --yes clang libclang-rt-dev
+      - name: Install Clang, its fuzzer and WordNet
+        run: sudo apt-get update && sudo apt-get install --yes clang libclang-rt-dev wordnet-base
       - name: Install PyTorch's CPU build
         run: |
           make .venv-all/.interpreter
           pipx run uv pip install --python .venv-all --torch-backend cpu --group torch
       - name: Allow the network namespace in which TensorFlow's tests run
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
-      - run: make --keep-going lint test test-slow test-adapters sanitize-cpp
+      - run: make --keep-going ${{ matrix.targets }}
 
   others:
     strategy:
