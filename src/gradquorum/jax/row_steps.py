@@ -139,7 +139,7 @@ class RowStepper:
                 found.append(param)
 
         try:
-            jax.tree.map(pick, places, params, is_leaf=_is_none)
+            jax.tree.map(pick, places, params, is_leaf=lambda leaf: leaf is None)
         except ValueError as error:
             raise InvalidArgumentError(f"updates: the tree structure does not match the parameters: {error}") from error
         return found
@@ -192,10 +192,6 @@ class RowStepper:
                     "parameters, and pass that tree in place of the function"
                 )
         return table_of
-
-
-def _is_none(leaf: Any) -> bool:
-    return leaf is None
 
 
 def _rows(table: Any, ids: Any) -> Any:

@@ -152,11 +152,8 @@ def check_keyings(
                 "SparseSpec(dtype, (None, dim), keyed=True)"
             )
     inits, evicts = _by_member("init", tables, init), _by_member("evict_after", tables, evict_after)
-    admits = (
-        {**dict.fromkeys(keyed, 1), **admit_after}
-        if isinstance(admit_after, Mapping)
-        else dict.fromkeys(keyed, admit_after)
-    )
+    given_admits = admit_after if isinstance(admit_after, Mapping) else dict.fromkeys(keyed, admit_after)
+    admits = {**dict.fromkeys(keyed, 1), **given_admits}
     return {
         name: one if isinstance(one := inits[name], Keying) else Keying.of(one, seed, name, admits[name], evicts[name])
         for name in keyed

@@ -25,6 +25,7 @@ import struct
 import time
 from collections.abc import Callable
 from multiprocessing import AuthenticationError, connection
+from types import SimpleNamespace
 from typing import Any, TypeVar
 
 from gradquorum.core.errors import no_descriptor
@@ -61,13 +62,6 @@ class BrokenChannel(Exception):
 
 class WrongKey(BrokenChannel):
     """The two sides have different authentication keys."""
-
-
-class _HandshakeAdapter:
-    """An adapter with the two methods that the handshake of `multiprocessing.connection` calls."""
-
-    def __init__(self, channel: Channel) -> None:
-        self.send_bytes, self.recv_bytes = channel.send, channel.receive
 
 
 class Channel:
@@ -321,8 +315,9 @@ class Channel:
         self._prove(connection.deliver_challenge, server_key or key)
 
     def _prove(self, step: Callable[[Any, bytes], None], key: bytes) -> None:
+        """Run one half of the handshake of `multiprocessing.connection`, which needs only two methods."""
         try:
-            step(_HandshakeAdapter(self), key)
+            step(SimpleNamespace(send_bytes=self.send, recv_bytes=self.receive), key)
         except AuthenticationError as error:
             raise WrongKey("the authentication key is wrong") from error
         except AssertionError as error:

@@ -178,7 +178,7 @@ class LocalClient(AbstractClient):
 
         def finish(take: QueuedTake, result: T | None, error: BaseException | None) -> None:
             job.stop()
-            future.withdraw = _cannot_withdraw  # Drop the old callback, which would keep the job and the take alive.
+            future.withdraw = lambda: False  # Drop the old callback, which would keep the job and the take alive.
             # If `submit_take` was interrupted before it returned the future, nobody can receive the result.
             if error is None and future.wait_until_handed_out():
                 state.deliver(take)
@@ -352,8 +352,3 @@ def _roll_back_orphaned_takes(core: AccumulatorCore) -> None:
             core.state.abandoned.append(take)
             job.stop()
             reclaim_abandoned(core.state)
-
-
-def _cannot_withdraw() -> bool:
-    """Stand in for the `withdraw` callback of a finished future, which can no longer be canceled."""
-    return False

@@ -172,19 +172,15 @@ class Training:
     def __init__(self, examples: Examples, settings: Settings, place: Place = None) -> None:
         self._examples, self._settings, self._place = examples, settings, place
         options = {"engine": settings.engine, "expected_workers": settings.workers, "max_per_worker": 1}
-        self._group = make_group(len(examples.corpus.words), settings.dim, target=place or "local", **options)
-        self._params = make_parameters(self._group, settings.dim, settings.learning_rate, settings.seed)
+        self.group = make_group(len(examples.corpus.words), settings.dim, target=place or "local", **options)
+        """The group that receives the workers' gradients. It is closed when `run` returns."""
+        self._params = make_parameters(self.group, settings.dim, settings.learning_rate, settings.seed)
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *exception: object) -> None:
         self._params.close()
-
-    @property
-    def group(self) -> gq.AccumulatorGroup:
-        """The group that receives the workers' gradients. It is closed when `run` returns."""
-        return self._group
 
     @property
     def vectors(self) -> WordVectors:
@@ -208,11 +204,11 @@ class Training:
         """
         settings = self._settings
         per_epoch = self._examples.batches_per_epoch(settings.batch_size, settings.workers)
-        sync = gq.SyncReplicas(self._group, settings.required, num_workers=settings.workers, update=self._params)
+        sync = gq.SyncReplicas(self.group, settings.required, num_workers=settings.workers, update=self._params)
         workers = [Worker(index, settings, self._examples, self._params, sync) for index in range(settings.workers)]
         finished: list[Epoch] = []
         ended = contextlib.suppress(gq.ClosedError, gq.CancelledError)  # The time is up, or a worker has failed.
-        with launch_workers(workers, self._place, self._group, seconds), sync, ended:
+        with launch_workers(workers, self._place, self.group, seconds), sync, ended:
             start, num_batches = time.perf_counter(), 0
             for epoch in range(1, epochs + 1):
                 for update in sync.rounds(batches=epoch * per_epoch):

@@ -99,23 +99,19 @@ DeferTask = tuple[AdamStep, AdamTable, Backlog, NDArray[np.int64], Floats]
 def step_rows(step: AdamStep, table: AdamTable, rows: NDArray[np.int64] | slice, gradient: Floats) -> None:
     """Apply one Adam step to `rows`, which must be distinct and up to date."""
     with flushing_subnormals(step.eps > _FLUSHING_EPS):
-        _step_rows(step, table, rows, gradient)
-
-
-def _step_rows(step: AdamStep, table: AdamTable, rows: NDArray[np.int64] | slice, gradient: Floats) -> None:
-    weight, mean, square = (array[rows] for array in table)
-    number = weight.dtype.type
-    if step.penalty:
-        gradient = gradient + number(step.penalty) * weight
-    if step.beta1 > 0.5:
-        mean = mean + (gradient - mean) * number(1 - step.beta1)
-    else:
-        mean = gradient + (gradient - mean) * number(-step.beta1)
-    square = square * number(step.beta2) + number(1 - step.beta2) * gradient * gradient
-    table.weight[rows] = weight * number(step.keep) - number(step.lr) * mean / (np.sqrt(square) + number(step.eps))
-    # A mean stops decaying once its change is subnormal. For a beta1 up to 0.999, this flushes it before that.
-    table.mean[rows] = _flushed(mean, step.eps, 1024)
-    table.square[rows] = _flushed(square, step.eps)
+        weight, mean, square = (array[rows] for array in table)
+        number = weight.dtype.type
+        if step.penalty:
+            gradient = gradient + number(step.penalty) * weight
+        if step.beta1 > 0.5:
+            mean = mean + (gradient - mean) * number(1 - step.beta1)
+        else:
+            mean = gradient + (gradient - mean) * number(-step.beta1)
+        square = square * number(step.beta2) + number(1 - step.beta2) * gradient * gradient
+        table.weight[rows] = weight * number(step.keep) - number(step.lr) * mean / (np.sqrt(square) + number(step.eps))
+        # A mean stops decaying once its change is subnormal. For a beta1 up to 0.999, this flushes it before that.
+        table.mean[rows] = _flushed(mean, step.eps, 1024)
+        table.square[rows] = _flushed(square, step.eps)
 
 
 def _flushed(moment: Floats, eps: float | Floats, factor: int = 1) -> Floats:
@@ -126,26 +122,22 @@ def _flushed(moment: Floats, eps: float | Floats, factor: int = 1) -> Floats:
 def current(table: AdamTable, backlog: Backlog, ids: NDArray[np.int64]) -> AdamTable:
     """Return copies of some rows and their moments, brought up to date."""
     with flushing_subnormals(backlog.flushes):
-        return _current(table, backlog, ids)
-
-
-def _current(table: AdamTable, backlog: Backlog, ids: NDArray[np.int64]) -> AdamTable:
-    result = AdamTable(*(array[ids] for array in table))
-    behind = np.flatnonzero(backlog.last[ids] < backlog.num_steps)
-    weight, mean, square = (array[behind] for array in result)
-    exact = backlog.plans[backlog.last[ids[behind]]].T[:, :, None]
-    plan = exact.astype(weight.dtype)
-    inverse = 1 / (np.sqrt(square) + plan[CENTER])
-    u = plan[CENTER] * inverse
-    even, odd = plan[-2:]
-    for k in range(len(plan) - 3, TERMS, -2):
-        even = even * (u * u) + plan[k - 1]
-        odd = odd * (u * u) + plan[k]
-    result.weight[behind] = weight * plan[KEEP] - mean * inverse * (even + odd * u)
-    # `mean - mean` turns an infinite first moment into NaN, as a regular step does.
-    result.mean[behind] = _flushed(mean * plan[DECAY1] + (mean - mean), exact[CENTER])
-    result.square[behind] = _flushed(square * plan[DECAY2], exact[CENTER])
-    return result
+        result = AdamTable(*(array[ids] for array in table))
+        behind = np.flatnonzero(backlog.last[ids] < backlog.num_steps)
+        weight, mean, square = (array[behind] for array in result)
+        exact = backlog.plans[backlog.last[ids[behind]]].T[:, :, None]
+        plan = exact.astype(weight.dtype)
+        inverse = 1 / (np.sqrt(square) + plan[CENTER])
+        u = plan[CENTER] * inverse
+        even, odd = plan[-2:]
+        for k in range(len(plan) - 3, TERMS, -2):
+            even = even * (u * u) + plan[k - 1]
+            odd = odd * (u * u) + plan[k]
+        result.weight[behind] = weight * plan[KEEP] - mean * inverse * (even + odd * u)
+        # `mean - mean` turns an infinite first moment into NaN, as a regular step does.
+        result.mean[behind] = _flushed(mean * plan[DECAY1] + (mean - mean), exact[CENTER])
+        result.square[behind] = _flushed(square * plan[DECAY2], exact[CENTER])
+        return result
 
 
 def flush_deferred_rows(table: AdamTable, backlog: Backlog, ids: NDArray[np.int64]) -> None:

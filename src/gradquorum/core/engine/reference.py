@@ -336,7 +336,7 @@ class ReferenceEngine(AbstractEngine):
 def _check_merged(ids: NDArray[np.int64], table: Floats) -> None:
     """Raise unless the ids are in the table and strictly ascending."""
     _check_in_table(ids, table)
-    if (ids[1:] <= ids[:-1]).any():
+    if not _ascends(ids):
         raise ValueError("indices: expected strictly ascending ids")
 
 

@@ -320,16 +320,12 @@ def deserialize_policy(settings: Sequence[Any]) -> Staleness:
     Raises:
         InvalidArgumentError: there is no such policy.
     """
-    kinds = {"_Strict": _strict, "Window": Window, "Weighted": _weighted, "Defer": Defer}
+    kinds = {"_Strict": lambda: "strict", "Window": Window, "Weighted": _weighted, "Defer": Defer}
     try:
         policy: Staleness = kinds[settings[0]](*settings[1:])  # type: ignore[operator]
         return policy
     except (KeyError, IndexError, TypeError) as error:
         raise InvalidArgumentError(f"staleness: expected a serialized policy, got {show(settings)}") from error
-
-
-def _strict() -> Literal["strict"]:
-    return "strict"
 
 
 def _inverse(lag: int) -> float:

@@ -28,7 +28,7 @@ class Connection:
         """The buffers that the server still reads, by number."""
         self.take = 0
         """The number of the latest take. Takes are numbered from 1 on each connection."""
-        self.retract: Callable[[], Any] = _nothing
+        self.retract: Callable[[], Any] = lambda: None
         """Retracts the latest take, for example after Ctrl-C.
 
         It runs no Python code, so a second Ctrl-C cannot interrupt it.
@@ -56,7 +56,3 @@ class Connection:
         self.free[reply.buffer] = as_bytes(memory)
         self.give_back(reply.freed, reply.reclaimed)
         return reply.buffer
-
-
-def _nothing() -> None:
-    """Do nothing. This is the value of `retract` before the first take."""

@@ -108,9 +108,7 @@ def write_file(arrays: Sequence[NDArray[Any]]) -> int:
 # Gradients
 
 
-def gradient_parts(
-    gradients: CheckedGradient,
-) -> tuple[tuple[Part, ...], list[NDArray[Any]], int]:
+def gradient_parts(gradients: CheckedGradient) -> tuple[tuple[Part, ...], list[NDArray[Any]], int]:
     """Return a gradient's parts, its arrays in memory order, and their total size in bytes."""
     parts: list[Part] = []
     arrays: list[NDArray[Any]] = []
