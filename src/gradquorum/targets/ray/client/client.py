@@ -190,12 +190,9 @@ class ActorClient(AbstractClient):
         self._session.in_flight.report(self._session.reason, worker)
 
     def wait_published(self, step: int, timeout: float | None) -> int:
-        return self._wait_published(step, timeout, None)[0]
+        return self.wait_to_begin(None, step, timeout)[0]
 
-    def wait_to_begin(self, worker: int | str, step: int | None, timeout: float | None) -> Start:
-        return self._wait_published(step, timeout, worker)
-
-    def _wait_published(self, step: int | None, timeout: float | None, worker: int | str | None) -> Start:
+    def wait_to_begin(self, worker: int | str | None, step: int | None, timeout: float | None) -> Start:
         self.check_open()
         self._report()
         session, left = self._session, timeouts(timeout)
@@ -208,7 +205,6 @@ class ActorClient(AbstractClient):
         return session.note(published), published.position
 
     def join(self, worker: int | str) -> bool:
-        """Mark a worker as running. Return whether another process is running a worker with the same name."""
         self.check_open()
         is_elsewhere = self._session.ask(self._session.coordinator.join_worker, self._number, worker)
         self._session.join(worker)
