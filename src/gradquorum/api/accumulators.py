@@ -64,12 +64,7 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
 
     @abstractmethod
     def worker(self, name: int | str) -> AbstractWorker:
-        """Register a worker, and return an object that tracks its name, sequence number and step.
-
-        Raises:
-            InvalidDTypeError: `name` is neither an int nor a str.
-            ClosedError: this handle is closed.
-        """
+        """Register a worker, and return its handle. See `SparseConditionalAccumulator.worker`."""
 
     def take_grad(
         self, num_required: int, name: str | None = None, *, timeout: float | None = None, exact: bool = False
@@ -370,25 +365,12 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
     ) -> ApplyReceipt:
         """Apply one gradient that is given as a single object, such as `IndexedSlices`.
 
-        The gradient can also be a list of parts. The parts are summed and count as one gradient.
+        `grad` is `IndexedSlices` or any object with `values` `[n, *row]`, `indices` `[n]` and `dense_shape`; a tuple
+        `(indices, values[, shape])`; a PyTorch sparse COO tensor; or a JAX BCOO matrix. It can also be a list of such
+        parts. The parts are summed and count as one gradient. A list of several parts is always copied.
 
-        Args:
-            grad: `IndexedSlices` or any object with `values` `[n, *row]`, `indices` `[n]` and `dense_shape`; a tuple
-                `(indices, values[, shape])`; a PyTorch sparse COO tensor; a JAX BCOO matrix; or a list of these.
-            local_step: see `apply_grad` for details of this argument and the following ones.
-            name: ignored; for TensorFlow compatibility.
-            worker: the worker's name.
-            sequence: the worker's sequence number for this gradient.
-            weight: the weight for ``"MEAN_BY_WEIGHT"``: a finite, non-negative number, or a 0-d array or tensor.
-                None means 1 or, for the result of `take_grad`, its `weight`.
-            copy: if False, borrow the values (zero-copy). A list of several parts is always copied.
-            timeout: the maximum wait for memory, in seconds.
-
-        Returns:
-            The gradient's receipt.
-
-        Raises:
-            InvalidArgumentError: the gradient is invalid. Nothing has changed. See `apply_grad` for other errors.
+        The other arguments, the result and the errors are those of `apply_grad`. A `weight` of None means 1 or, for the
+        result of `take_grad`, its `weight`.
 
         Example:
             >>> import gradquorum as gq
@@ -521,19 +503,11 @@ class ConditionalAccumulator(ConditionalAccumulatorBase[NDArray[Any]]):
     ) -> ApplyReceipt:
         """Convert one gradient to the accumulator's dtype and add it to the current round, unless it is stale.
 
-        Args:
-            grad: an array, a list or a scalar with the declared shape.
-            local_step: see `SparseConditionalAccumulator.apply_grad` for this argument and the following ones.
-            name: ignored; for TensorFlow compatibility.
-            worker: the worker's name.
-            sequence: the worker's sequence number for this gradient.
-            weight: the weight for ``"MEAN_BY_WEIGHT"``: a finite, non-negative number, or a 0-d array or tensor.
-                None means 1 or, for the very array that `take_grad` has returned, the weight of its round.
-            copy: if False, borrow the array (zero-copy), provided it is C-contiguous and has the accumulator's dtype.
-            timeout: the maximum wait for memory, in seconds.
+        `grad` is an array, a list or a scalar with the declared shape. With ``copy=False``, the array is borrowed
+        (zero-copy) only if it is C-contiguous and has the accumulator's dtype.
 
-        Returns:
-            The gradient's receipt.
+        The other arguments, the result and further errors are those of `SparseConditionalAccumulator.apply_grad`. A
+        `weight` of None means 1 or, for the very array that `take_grad` has returned, the weight of its round.
 
         Raises:
             InvalidArgumentError: the shape differs from the declared shape, or from the other gradients in the round.
@@ -547,12 +521,7 @@ class ConditionalAccumulator(ConditionalAccumulatorBase[NDArray[Any]]):
         return self._apply((gradient,), step, worker, sequence, weight, copy, timeout)
 
     def worker(self, name: int | str) -> DenseWorker:
-        """Register a worker, and return an object that tracks its name, sequence number and step.
-
-        Raises:
-            InvalidDTypeError: `name` is neither an int nor a str.
-            ClosedError: this handle is closed.
-        """
+        """Register a worker, and return its handle. See `SparseConditionalAccumulator.worker`."""
         return DenseWorker(self, name)
 
     def _receive(self, gradient: Any, /, **options: Any) -> ApplyReceipt:

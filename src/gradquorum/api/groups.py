@@ -29,25 +29,14 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
     group prevents this: its members share one gradient count and one step counter, and `take` returns all their means
     together.
 
+    The arguments that are not listed below are those of `SparseConditionalAccumulator`.
+
     Args:
         members: a mapping from each member's name to its `SparseSpec` or `DenseSpec`.
         shared_name: groups with the same `target` and shared name share their state. Their members and options must
             match.
-        name: a label. The part after its last ``/`` becomes the `name` property.
-        target: where the state is stored: in this process, on a server or on Ray. See `SparseConditionalAccumulator`
-            for details of this option and the following ones.
-        order: the order in which gradients are summed: by ``"arrival"``, or by ``"worker"`` for deterministic results.
-        compact: whether gradients may be summed before `take` is called, to save memory.
         accumulate_dtype: the dtype in which to sum, for all members.
         on_nonfinite: the handling of a gradient that contains NaN or infinity in any member.
-        expected_workers: the number of workers that will join.
-        max_per_worker: the maximum number of gradients from one worker in a round.
-        max_bytes: the memory budget for gradients that `take` has not returned yet.
-        on_full: what `apply` does if it would exceed `max_bytes`: ``"raise"``, or ``"block"`` to wait for memory.
-        staleness: ``"strict"`` drops gradients from earlier steps. For other policies, see `gradquorum.Window`,
-            `gradquorum.Weighted` and `gradquorum.Defer`.
-        num_threads: the maximum number of threads that sum gradients.
-        engine: the implementation of the arithmetic: ``"native"`` (C++) or ``"reference"`` (NumPy).
         device: a GPU for all members, or a mapping from member names to devices. Other members stay on the host.
 
     Raises:
@@ -109,23 +98,15 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
     ) -> ApplyReceipt:
         """Submit one gradient for the whole group. It is accepted or dropped as a whole, and counts once.
 
-        Args:
-            gradients: a mapping from member names to gradients. A sparse member accepts the same forms as
-                `SparseConditionalAccumulator.apply_indexed_slices_grad`, and a dense member accepts an array. You can
-                omit members. With ``reduction_type="MEAN"``, a dense member is averaged over only the gradients that
-                included it. You can also pass the result of another group's `take`. A member that was omitted from all
-                of that round's gradients stays omitted.
-            local_step: the step of the parameters from which the gradient was computed. See
-                `SparseConditionalAccumulator.apply_grad` for details of this argument and the following ones.
-            worker: the worker's name.
-            sequence: the worker's number for this gradient. A gradient that repeats a number does not count again.
-            weight: this gradient's weight in a weighted mean (``"MEAN_BY_WEIGHT"``). It must be a finite, non-negative
-                number or 0-d tensor. None means 1 or, for the result of a `take`, its `weight`.
-            copy: if False, keep references to the arrays instead of copying them.
-            timeout: the maximum wait for memory under ``on_full="block"``, in seconds.
+        `gradients` maps member names to gradients. A sparse member accepts the same forms as
+        `SparseConditionalAccumulator.apply_indexed_slices_grad`, and a dense member accepts an array.
 
-        Returns:
-            A receipt that says whether the gradient was accepted, and if not, why.
+        You can omit members. With ``reduction_type="MEAN"``, a dense member is averaged over only the gradients that
+        included it. You can also pass the result of another group's `take`. A member that was omitted from all of that
+        round's gradients stays omitted.
+
+        The other arguments, the result and further errors are those of `SparseConditionalAccumulator.apply_grad`. A
+        `weight` of None means 1 or, for the result of a `take`, its `weight`.
 
         Raises:
             InvalidArgumentError: a member is unknown, or its gradient is invalid. The message names the member. Nothing
@@ -176,12 +157,7 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
         return self._rounds(num_required, num_rounds, timeout)
 
     def worker(self, name: int | str) -> GroupWorker:
-        """Register a worker and return its handle, which tracks the worker's name, sequence number and step.
-
-        Raises:
-            InvalidDTypeError: `name` is neither an int nor a str.
-            ClosedError: this `AccumulatorGroup` object is closed.
-        """
+        """Register a worker, and return its handle. See `SparseConditionalAccumulator.worker`."""
         return GroupWorker(self, name)
 
     def _receive(self, gradient: Any, /, **options: Any) -> ApplyReceipt:

@@ -215,15 +215,8 @@ class Server(AbstractServer):
         After unpickling, and in a forked child, the handle connects through the socket. Thousands of such handles slow
         down this process's own calls through the socket, but not those of other processes.
 
-        Args:
-            dtype: see `SparseConditionalAccumulator` for details of this argument and the following ones.
-            shape: the shape of the table, or of the whole gradient if `dense` is True.
-            shared_name: the name under which clients attach. None generates a unique name.
-            dense: if True, return a `ConditionalAccumulator`.
-            options: further arguments for the accumulator's constructor.
-
-        Returns:
-            A `SparseConditionalAccumulator`, or a `ConditionalAccumulator` if `dense` is True.
+        The result is a `SparseConditionalAccumulator`, or a `ConditionalAccumulator` if `dense` is True. The other
+        arguments go to that class's constructor. Clients attach by `shared_name`, and None generates a unique name.
 
         Raises:
             InvalidArgumentError: an argument is invalid, or the accumulator with that name has other settings.

@@ -81,10 +81,7 @@ class AbstractTableStore(ABC):
         """
 
     def lookup(self, ids: Wanted, timeout: float | None, initialize_missing: bool = True) -> Rows:
-        """Return copies of the rows with the given ids, by table name.
-
-        An id that is absent from a keyed table gets its initial values, or zeros if `initialize_missing` is False.
-        """
+        """Return copies of rows, as `AbstractReader.lookup` does."""
         return self.reader.lookup(ids, timeout, initialize_missing)
 
     @abstractmethod

@@ -303,12 +303,7 @@ class Session:
             connection.channel.close()
 
     def call(self, message: Any, *, outcome_known: bool = True) -> Any:
-        """Make a request and return its reply. `outcome_known` is as for `exchange`.
-
-        Raises:
-            GradQuorumError: the server replied with this error.
-            UnavailableError: the server is gone.
-        """
+        """Make a request and return its reply, or raise as `with_connection` does. See `exchange` for the flag."""
         return self.with_connection(self.exchange, message, outcome_known)
 
     def with_connection(self, talk: Callable[..., Any], *arguments: Any) -> Any:

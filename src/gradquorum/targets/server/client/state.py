@@ -26,12 +26,7 @@ A short wait can help, because the server frees gradients soon after `take_grad`
 
 
 def receive_state(session: Session, handle: int) -> dict[str, NDArray[Any]]:
-    """Fetch an accumulator's state. The arrays are views of memory that is private to this process.
-
-    Raises:
-        GradQuorumError: the server replied with this error.
-        UnavailableError: the server is gone.
-    """
+    """Fetch an accumulator's state, as views of this process's private memory. Raise as `with_connection` does."""
 
     def receive(connection: Connection) -> Any:
         reply = session.exchange(connection, m.GetState(handle))

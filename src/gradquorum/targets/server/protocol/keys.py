@@ -69,12 +69,7 @@ def find_key(path: str) -> bytes:
 
 
 def _read_key(path: str) -> bytes:
-    """Read the key file beside a socket.
-
-    Raises:
-        UnavailableError: no key is available to this user.
-        ResourceExhaustedError: this process can open no more files.
-    """
+    """Read the key file beside a socket. Raise as `find_key` does."""
     try:
         with HeldSignals() as signals:
             signals.hold()  # Ctrl-C in the opener would leak the descriptor, which `open` does not own yet.
