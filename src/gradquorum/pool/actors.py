@@ -56,8 +56,6 @@ class _Actor:
         The first `num_pieces` items of `contents` are pieces of the pickled request. The other items are its parcels,
         with the job last. Ray has already replaced object references with their values.
         """
-        # `task` is the first batch, and `further` holds the other batches. `program` has the source code of the user's
-        # modules. `keys` holds the names of the parcels.
         task, further, program, has_job, keys = decode(b"".join(contents[:num_pieces]))
         parcels = [Parcel(content) for content in contents[num_pieces:]]
         job = parcels.pop() if has_job else None

@@ -142,12 +142,10 @@ class Dispatcher:
     def _send(self, worker: int, slot: int | None, plan: Plan) -> None:
         """Send a worker the batch in `slot`, if any, with the job and the parcels that the worker lacks."""
         has = self._workers[worker]
-        job = None if has.job is plan.job else plan.job
-        if job is not None:
+        job = outline = None
+        if has.job is not plan.job:
+            job, outline = plan.job, self._program.outline(has.sources)
             has.job, has.parcels, has.dirty = job, {}, set()
-        outline = None
-        if job is not None:
-            outline = self._program.outline(has.sources)  # `sys.argv`, and the source code that the worker lacks.
             has.sources |= outline.sources
         parcels = {}
         if slot is not None:

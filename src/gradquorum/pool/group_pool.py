@@ -186,17 +186,6 @@ def _check_group(group: Any, has_workers: bool) -> None:
         )
 
 
-def drop_round(group: AccumulatorGroup) -> int:
-    """Discard the accumulated gradients, and return the group's new step.
-
-    The step advances first. Otherwise a late gradient could still be accepted after the discard.
-    """
-    step = group.global_step + 1
-    group.set_global_step(step)
-    group.discard()
-    return step
-
-
 class _Round:
     """Keeps each step's gradients separate from those of other steps, whatever the loop's body does to the group.
 
@@ -227,7 +216,10 @@ class _Round:
 
     def abort(self) -> None:
         with contextlib.suppress(GradQuorumError):  # Do not hide the error that aborted the step.
-            self._last = drop_round(self.group) - 1
+            step = self.group.global_step
+            self.group.set_global_step(step + 1)  # Otherwise a late gradient could still be accepted after the discard.
+            self.group.discard()
+            self._last = step
 
     def check_consumed(self) -> None:
         if not self.group.closed and self.group.global_step == self._last and self.group.num_accumulated():

@@ -135,13 +135,12 @@ class Chief:
             )
         if not self.has_workers:
             return
+        environment = worker_environment(self.num_threads)
         backend: AbstractBackend
         if is_on_ray:
-            backend = ActorBackend(
-                actor_options(self.num_threads, worker_options), worker_environment(self.num_threads)
-            )
+            backend = ActorBackend(actor_options(self.num_threads, worker_options), environment)
         else:
-            backend = ProcessBackend(modules, worker_environment(self.num_threads))
+            backend = ProcessBackend(modules, environment)
         self._end = weakref.finalize(self, _close_backend, backend, self._process)
         self._dispatcher = Dispatcher(backend, self._num_workers)
 
