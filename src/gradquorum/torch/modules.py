@@ -36,6 +36,12 @@ class Usage(NamedTuple):
         return len(self.embeddings) == len(self.owners)
 
     @property
+    def padding_rows(self) -> list[int]:
+        """The embeddings' padding rows. A stack of tables has one for each table."""
+        rows = [row for module in self.embeddings for row in getattr(module, "padding_rows", [module.padding_idx])]
+        return [row for row in rows if row is not None]
+
+    @property
     def has_sparse_gradients(self) -> bool:
         """Whether the parameter is a keyed table, or is used only by embeddings with ``sparse=True``."""
         return is_keyed(self.weight) or all(isinstance(one, EMBEDDINGS) and one.sparse for one, _ in self.owners)

@@ -63,9 +63,7 @@ def distribute(tables: Sequence[Usage], process_group: dist.ProcessGroup) -> Sha
             make_plain(usage.weight)  # Even if the swap fails, the rows and the moments are then up to date.
         if usage.weight.is_meta and isinstance(shard, FixedShard):
             shard.clear()
-            # A stack of tables has a padding row for each table.
-            rows = [row for one in usage.embeddings for row in getattr(one, "padding_rows", [one.padding_idx])]
-            padding = np.array([row for row in rows if row is not None], np.int64)
+            padding = np.array(usage.padding_rows, np.int64)
             shard.assign(padding, torch.zeros(len(padding), 1, device="cpu"))
         else:
             shard.scatter()

@@ -110,12 +110,11 @@ def _belongs_on_shards(usage: Usage) -> bool:
 def _check_table(usage: Usage, optimizers: Sequence[torch.optim.Optimizer]) -> MovedTable:
     name = usage.name
     weight = usage.weight
-    modules = usage.embeddings
     if isinstance(weight, RayTable):
         raise InvalidArgumentError(f"model: {name}: this table belongs to another pool; close that pool first")
     if weight.dtype not in DTYPES.values():
         raise InvalidDTypeError(f"{name}: expected float32 or float64 for the shards, got {weight.dtype}; {DENSE_HINT}")
-    if any(module.max_norm is not None or module.scale_grad_by_freq for module in modules):
+    if any(module.max_norm is not None or module.scale_grad_by_freq for module in usage.embeddings):
         raise options_error(name)
     _check_no_hooks(name, weight)
     owners = [(one, group) for one in optimizers if (group := group_of(one, weight)) is not None]
@@ -125,16 +124,12 @@ def _check_table(usage: Usage, optimizers: Sequence[torch.optim.Optimizer]) -> M
             f"optimizer=, with one optimizer or a list of all of them; {DENSE_HINT}"
         )
     optimizer, rule = (owners[0][0], row_optimizer(name, *owners[0])) if owners else (None, SGD())
-    # A stack of tables has a padding row for each table.
-    rows = [row for module in modules for row in getattr(module, "padding_rows", [module.padding_idx])]
-    padding_ids = [row for row in rows if row is not None]
-    # While a keyed table is in the chief, `weight.own` (a `ModuleTable`) holds its ids, rows and optimizer state.
     keying = weight.own.table.keying if isinstance(weight, KeyedWeight) else None
     if keying is not None and optimizer is not None:
         check_optimizer(optimizer)
     holders = [module for module, attribute in usage.owners if attribute == "weight"]
     policy = weight.policy if type(weight) is SparsifiedWeight else None
-    table = MovedTable(name, weight, type(weight), holders, padding_ids, optimizer, rule, None, keying, policy)
+    table = MovedTable(name, weight, type(weight), holders, usage.padding_rows, optimizer, rule, None, keying, policy)
     return table._replace(meta_state=table.state) if weight.is_meta else table
 
 
