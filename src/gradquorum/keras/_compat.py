@@ -102,9 +102,11 @@ def is_under_xla() -> bool:
     if tf.executing_eagerly():
         return False
     # TensorFlow reads the variables that a function returns after it has left that context.
-    options = _local_of_caller("_create_concrete_function", "tracing_options")
-    attributes = getattr(options, "attributes", None)
-    return bool(attributes and attributes.get("_XlaMustCompile"))
+    for frame, _ in traceback.walk_stack(sys._getframe()):  # noqa: TID251
+        if frame.f_code.co_name == "_create_concrete_function":
+            attributes = getattr(frame.f_locals.get("tracing_options"), "attributes", None)
+            return bool(attributes and attributes.get("_XlaMustCompile"))
+    return False
 
 
 def without_gradient_tapes() -> contextlib.AbstractContextManager[None]:
@@ -199,11 +201,3 @@ def outside_of_traces() -> Iterator[None]:
 
     with tf.init_scope(), tf.variable_creator_scope(lambda _, **options: default_variable_creator_v2(**options)):
         yield
-
-
-def _local_of_caller(function: str, name: str) -> object:
-    """Return a local variable of the innermost running call of a function, or None."""
-    for frame, _ in traceback.walk_stack(sys._getframe()):  # noqa: TID251
-        if frame.f_code.co_name == function:
-            return frame.f_locals.get(name)
-    return None

@@ -26,9 +26,8 @@ def choose_tables(model: nn.Module, shard_tables: bool | Iterable[nn.Module], nu
     Raises:
         InvalidArgumentError: a table that is listed or on ``meta`` cannot be sharded.
     """
-    usages = survey(model)
     ignored = set(getattr(model, _compat.DDP_IGNORED, ()))
-    usages = [usage for usage in usages if usage.name not in ignored]
+    usages = [usage for usage in survey(model) if usage.name not in ignored]
     if sharded := _already_sharded(usages, shard_tables):
         return sharded
     if shard_tables is False:

@@ -141,9 +141,6 @@ class FixedShard(AbstractShard):
         return bool(local_ids.view(np.uint64).max(initial=0) < self.max_rows)  # Negative ids are huge as unsigned.
 
     def read(self, local_ids: Ints, counts: Ints, initialize_missing: NDArray[np.bool_]) -> Floats:
-        return self._read_rows(local_ids)
-
-    def _read_rows(self, local_ids: Ints) -> Floats:
         return self.local.read_rows(torch.from_numpy(local_ids)).numpy()
 
     def as_gradient(self, rows: Rows) -> Tensor:

@@ -38,15 +38,9 @@ def by_value(thing: Any) -> Any:
             return _sparse, (thing._indices(), thing._values(), tuple(thing.shape), thing.is_coalesced())
         if thing.layout is torch.strided:
             return _dense, (PickleBuffer(bytes_of(thing)), thing.dtype, tuple(thing.shape))
-    return thing.detach().__reduce_ex__(5) if thing.requires_grad else _reduce_expired(thing)
-
-
-def _reduce_expired(thing: object) -> object:
-    """Return a `__reduce__` tuple that sends an expired copy to a worker, or `NotImplemented` for other things.
-
-    The worker gets a guard too, so a `state_dict` that is only kept does not stop the pool.
-    """
-    if is_expired(thing):
+    if thing.requires_grad:
+        return thing.detach().__reduce_ex__(5)
+    if is_expired(thing):  # The worker gets a guard too, so a `state_dict` that is only kept does not stop the pool.
         return _new_guard, (tuple(thing.shape), thing.dtype, thing.what)
     return NotImplemented
 
@@ -86,11 +80,6 @@ def _dense(content: Any, dtype: Any, shape: tuple[int, ...]) -> Any:
 
 def _sparse(indices: Any, values: Any, shape: tuple[int, ...], is_coalesced: bool) -> Any:
     return torch.sparse_coo_tensor(indices, values, shape, is_coalesced=is_coalesced, check_invariants=False)
-
-
-def has_graph(thing: Any) -> bool:
-    """Return whether an object is a tensor with an autograd graph."""
-    return isinstance(thing, torch.Tensor) and thing.grad_fn is not None
 
 
 def as_state(thing: Any) -> Any:

@@ -15,7 +15,7 @@ from gradquorum.pool.worker import Task
 from gradquorum.torch import _compat
 from gradquorum.torch.workers.pool.anatomy import TorchAnatomy
 from gradquorum.torch.workers.pool.loss import Loss
-from gradquorum.torch.workers.pool.pickling import as_variable, by_value, cloned, has_graph
+from gradquorum.torch.workers.pool.pickling import as_variable, by_value, cloned
 from gradquorum.torch.workers.pool.placement import AbstractLink
 from gradquorum.torch.workers.pool.worker import BatchResult, Model, autocast_dtype
 
@@ -51,7 +51,8 @@ class SerialJob:
     def _caches_a_graph(self) -> bool:
         """Return whether the model holds a tensor with a graph. The step's next batch may use that graph again."""
         values = [value for module in self._model.modules.values() for value in vars(module).values()]
-        return any(issubclass(kind, Tensor) for kind in set(map(type, values))) and any(map(has_graph, values))
+        has_tensors = any(issubclass(kind, Tensor) for kind in set(map(type, values)))
+        return has_tensors and any(isinstance(one, Tensor) and one.grad_fn is not None for one in values)
 
 
 def add_gradients(sums: dict[str, Tensor], gradients: Mapping[str, Tensor]) -> None:
