@@ -90,7 +90,6 @@ class _Backup:
         elif isinstance(thing, KeyedWeight):
             self._add_keyed_table(thing.own.table)
         elif isinstance(thing, Tensor):
-            # A `MemberWeight` is a parameter whose values are stored elsewhere, for example on the shards.
             if with_values and not isinstance(thing, (MemberWeight, PartialTensor)) and not nn.parameter.is_lazy(thing):
                 self._add_tensor(thing)
         elif isinstance(thing, dict):

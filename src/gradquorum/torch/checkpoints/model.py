@@ -57,8 +57,7 @@ class ModelState:
     def tables(self, usages: Iterable[Usage]) -> dict[str, Tensor]:
         """Return the float32 and float64 embedding weights that are not members.
 
-        `gradquorum.load_tables` can later read these weights from the checkpoint. Each item of `usages` is a parameter,
-        with its name and the modules that hold it.
+        `gradquorum.load_tables` can later read these weights from the checkpoint.
         """
         tables = {}
         for usage in usages:

@@ -137,7 +137,6 @@ class ShardedTable(AbstractRemoteTable):
             return operator(*args, **kwargs)
 
     def raise_no_values(self, what: str) -> NoReturn:
-        """Raise the error for an operation that needs the whole table."""
         raise InvalidArgumentError(
             f"{what}: expected a tensor with values, got {self.member!r}, which is sharded over the ranks; save and "
             "load it with gq.torch.save_checkpoint and load_checkpoint, or use it inside `with ddp.gathered():`. "

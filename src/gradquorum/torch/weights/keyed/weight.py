@@ -39,13 +39,10 @@ class KeyedWeight(AbstractTableWeight):
 
     Attributes:
         own: the `ModuleTable` that stores the rows. Loading a state dict or changing the dtype replaces `own.table`.
-        member: the table's name in error messages.
-        fetched: the rows that `gradquorum.torch.fetch` has prefetched, or None outside its ``with`` block.
         passes_for_meta: whether `state_dict` returns a ``meta`` tensor instead of the table. `save_checkpoint` uses
             this, because it saves the table separately.
     """
 
-    # gradquorum sets these attributes. Pickling treats all other attributes as the user's, and keeps them.
     OWN_ATTRIBUTES = "own", "fetched", "passes_for_meta", "_update_log"
 
     own: ModuleTable
@@ -91,7 +88,6 @@ class KeyedWeight(AbstractTableWeight):
         self._update_log.count_keyed_update(self.table.shape[1])
 
     def read_rows(self, ids: NDArray[np.int64], initialize_missing: bool) -> NDArray[Any]:
-        """Return copies of the rows. An unknown id gets zeros, or its initial values if `initialize_missing` is set."""
         self.own.copies.check_unwritten(KEYED_TABLE)
         return self.own.table.lookup(ids, initialize_missing)
 

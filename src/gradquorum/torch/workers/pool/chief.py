@@ -80,11 +80,7 @@ class Backward(AbstractWork[BackwardStep, BatchResult]):
         scratch_writes: bool,
         advisor: Advisor,
     ) -> None:
-        """Pickle the job.
-
-        `root` is the model. `threads` is the number of threads per worker, or None if there are no workers.
-        `advisor` warns about mistakes in the use of the pool.
-        """
+        """Pickle the job for the model `root`. `threads` is the number per worker, or None without workers."""
         self._root, self._loss_of, self._placement = root, loss_of, placement
         self._num_threads = threads
         self._scratch_writes = scratch_writes
