@@ -272,7 +272,7 @@ def test_state_dict_suggests_save_checkpoint_when_out_of_memory(large, part, mon
         raise MemoryError("std::bad_alloc")
 
     for name, replacement in [
-        ("torch.weights.module_table.available_bytes", lambda: 1 << 20),
+        ("torch.weights.keyed.module_table.available_bytes", lambda: 1 << 20),
         (f"tables.keyed.KeyedTable.{['export_rows', 'export_state'][part]}", fail),
     ]:
         with monkeypatch.context() as patch, pytest.raises(gq.ResourceExhaustedError, match="save_checkpoint"):

@@ -656,7 +656,7 @@ def test_log_names_a_replaced_weight_and_a_slow_option(caplog):
         ("_compat.num_users", lambda tensor: 1, "count as users"),
         ("_compat.STATE_DICT_CODE", None, "intercepts state_dict"),
         ("_compat.renew_gradient_hooks", id, "hooks survive"),
-        ("weights.self_check.engine_name", "reference", "no native engine"),
+        ("weights.sparsified.self_check.engine_name", "reference", "no native engine"),
     ],
 )
 def test_failed_self_check_warns_once_and_falls_back_to_pytorch(name, stand_in, cause, monkeypatch, caplog, request):

@@ -263,7 +263,7 @@ def test_lost_table_cannot_be_saved_until_it_is_loaded(monkeypatch, is_keyed):
     "place",
     [
         "pool.loop.Chief.close",
-        "torch.pool.ray.round.take_grad",
+        "torch.workers.pool.ray.round.take_grad",
         "targets.ray.client.store._ShardCalls.ask_some",
         "torch._compat.swap_contents",
         "targets.ray.client.store.ShardStore.close",
