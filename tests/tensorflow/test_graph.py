@@ -12,6 +12,7 @@ import pytest
 
 import gradquorum.core.engine
 from tests.support import TIMEOUT, wait_until
+from tests.tensorflow.stores import num_held_in, num_waiting_in
 
 pytestmark = pytest.mark.usefixtures("either_store")
 
@@ -46,12 +47,12 @@ def rows(taken):
 
 
 def num_held(built):
-    return built.acc._backend._store.num_held
+    return num_held_in(built.acc._backend._store)
 
 
 def started_takes(built):
     """Return the number of takes that are waiting, across all sessions."""
-    return built.acc._backend._store.num_waiting
+    return num_waiting_in(built.acc._backend._store)
 
 
 def test_operations_support_run_and_tensors_support_eval(tf, built):
@@ -125,7 +126,7 @@ def test_row_shape_that_differs_from_earlier_gradients_is_rejected(tf, gqtf, in_
             with pytest.raises(tf.errors.InvalidArgumentError, match=words):
                 session.run(apply, {values: np.ones(wrong)})
         assert session.run(take).values.tolist() == [[1.0, 1.0]]
-        assert acc._backend._store.num_held == 0  # The take has freed the gradients that the gate rejected.
+        assert num_held_in(acc._backend._store) == 0  # The take has freed the gradients that the gate rejected.
 
 
 def test_means_are_correct_with_concurrent_workers(tf, built, run_thread):

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 from tests.support import TIMEOUT, wait_until
+from tests.tensorflow.stores import num_held_in
 
 pytestmark = pytest.mark.usefixtures("either_store")
 
@@ -31,7 +32,7 @@ def test_reset_of_one_container_clears_only_its_accumulator(tf, gqtf, open_sessi
         session.run(applies)
     tf.compat.v1.Session.reset(session.sess_str, [cleared])
     with open_session(graph) as session:
-        wait_until(lambda: session.run(count) == 0 == accs[cleared]._backend._store.num_held)
+        wait_until(lambda: session.run(count) == 0 == num_held_in(accs[cleared]._backend._store))
         assert session.run(takes[kept]).tolist() == [[2]]
         session.run(applies[cleared])
         assert session.run(takes[cleared]).tolist() == [[2]]

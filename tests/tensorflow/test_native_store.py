@@ -10,6 +10,7 @@ import pytest
 from tests.interpreters import TENSORFLOW, run_python
 from tests.manual import block
 from tests.support import TIMEOUT, wait_until
+from tests.tensorflow.stores import num_held_in, num_waiting_in
 
 pytestmark = pytest.mark.linux
 
@@ -264,7 +265,7 @@ def test_exhausted_memory_changes_nothing_and_keeps_the_round(tf, fed, native):
     with fed.session() as session:
         for value in 1.0, 3.0:
             assert retried(lambda value=value: fed.apply(session, [3, 1], [[value], [1.0]]))[0] > 2
-        assert (session.run(fed.count), fed.acc._backend._store.num_held) == (2, 2)
+        assert (session.run(fed.count), num_held_in(fed.acc._backend._store)) == (2, 2)
         num_failures, taken = retried(lambda: fed.take(session, 2))
     assert num_failures > 2
     assert taken.values.tolist() == [[1], [2]]
@@ -305,7 +306,7 @@ def test_waiting_takes_hold_no_thread(tf, fed, run_thread):
     config = tf.compat.v1.ConfigProto(use_per_session_threads=True, inter_op_parallelism_threads=1)
     with tf.compat.v1.Session(graph=fed.graph, config=config) as session:
         takes = [run_thread(fed.take, session, 1) for _ in range(8)]
-        wait_until(lambda: fed.acc._backend._store.num_waiting == 8)
+        wait_until(lambda: num_waiting_in(fed.acc._backend._store) == 8)
         for value in range(8):
             wait_until(lambda: not session.run(fed.count))
             fed.apply(session, [1], [[value]])

@@ -13,6 +13,7 @@ import pytest
 import gradquorum as gq
 from tests.support import TIMEOUT, cut_off
 from tests.tensorflow.adapters import mark
+from tests.tensorflow.stores import num_held_in
 
 GATE = 1
 
@@ -66,7 +67,7 @@ def test_dropped_gradient_is_freed_immediately_if_no_take_is_running(store):
     offer(store, 1.0)
     stale = store.offer(GATE, np.array([1]), np.float32([[7.0]]), None, 0)
     store.drop(GATE, stale.ticket)
-    assert store.num_held == 1
+    assert num_held_in(store) == 1
 
 
 @pytest.mark.parametrize("began", ["before", "meanwhile"])
@@ -77,13 +78,13 @@ def test_gradient_is_kept_if_a_concurrent_take_may_need_it(store, began):
     take = take or Take(store)
     store.drop(GATE, offered.ticket)
     assert take.fetch(offered.ticket) == [[7.0]]
-    assert store.num_held == 0
+    assert num_held_in(store) == 0
 
 
 def is_freed_during_a_wait(store, step):
-    before, _waiting = store.num_held, Take(store)
+    before, _waiting = num_held_in(store), Take(store)
     store.drop(GATE, store.offer(GATE, np.array([1]), np.float32([[7.0]]), None, step).ticket)
-    return store.num_held == before
+    return num_held_in(store) == before
 
 
 def test_late_gradient_is_kept_if_the_step_is_set_on_its_way_to_the_gate(store, gqtf):
@@ -114,9 +115,9 @@ def test_stale_gradient_is_freed_by_the_first_take_that_starts_after_it(store):
     waiting = Take(store)
     offer(store, 100.0)
     assert waiting.fetch(offer(store, 1.0)) == [[1.0]]
-    assert store.num_held == 1  # The stale gradient might have arrived after that take.
+    assert num_held_in(store) == 1  # The stale gradient might have arrived after that take.
     assert Take(store).fetch(offer(store, 2.0)) == [[2.0]]
-    assert store.num_held == 0
+    assert num_held_in(store) == 0
 
 
 def test_gradient_is_kept_for_a_slow_take(store):
@@ -125,16 +126,16 @@ def test_gradient_is_kept_for_a_slow_take(store):
     for _ in range(100):
         assert Take(store).fetch(offer(store, 1.0)) == [[1.0]]
     assert late.fetch(ticket) == [[7.0]]
-    assert store.num_held == 0
+    assert num_held_in(store) == 0
 
 
 def test_interrupted_take_does_not_leak_gradients(store):
     waiting = Take(store)
     offer(store, 100.0)
     assert Take(store).fetch(offer(store, 1.0)) == [[1.0]]
-    assert store.num_held == 1
+    assert num_held_in(store) == 1
     waiting.cut()
-    assert store.num_held == 0
+    assert num_held_in(store) == 0
 
 
 def test_takes_in_another_session_do_not_free_a_gradient(store):
@@ -147,10 +148,10 @@ def test_takes_in_another_session_do_not_free_a_gradient(store):
 def test_rejected_gradient_is_freed_after_its_run_ends(store):
     offered = store.offer(GATE, np.array([1]), np.float32([[7.0]]), None, 0)
     Take(store).fetch(offer(store, 1.0))
-    assert store.num_held == 1  # The gradient may still be on its way to the gate.
+    assert num_held_in(store) == 1  # The gradient may still be on its way to the gate.
     del offered
     Take(store).fetch(offer(store, 1.0))
-    assert store.num_held == 0
+    assert num_held_in(store) == 0
 
 
 def test_unknown_ticket_raises_instead_of_giving_a_wrong_mean(store):
@@ -225,7 +226,7 @@ def test_marked_gradient_has_arrived_although_its_run_goes_on(store):
     offered = store.offer(GATE, np.array([1]), np.float32([[7.0]]), None, 0)
     mark(offered.token)
     Take(store).fetch(offer(store, 1.0))  # The gate no longer has the first ticket.
-    assert store.num_held == 0
+    assert num_held_in(store) == 0
 
 
 @pytest.mark.usefixtures("gqtf")
@@ -264,7 +265,7 @@ def test_store_does_not_outlive_its_owner(gqtf):
 
     store = TicketStore(gq.SparseSpec("float32", (None, 1)))
     reference, take, _ = weakref.ref(store), Take(store), offer(store, 1.0)
-    assert store.num_held == 1  # The gradient's run token has been released.
+    assert num_held_in(store) == 1  # The gradient's run token has been released.
     take._store = store = None
     gc.collect()
     assert reference() is None

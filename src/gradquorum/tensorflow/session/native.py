@@ -75,20 +75,6 @@ class NativeStore:
         if location.shared_name:  # The sessions of an in-process server share a named gate, even across graphs.
             self._key = _shared_keys.setdefault((location.container, location.shared_name, spec), self._key)
 
-    @property
-    def num_held(self) -> int:
-        """The number of stored gradients that have not been taken, and are not known to be dropped."""
-        from gradquorum._native import count_tickets
-
-        return count_tickets(self._key)[0]
-
-    @property
-    def num_waiting(self) -> int:
-        """The number of takes that are still waiting for tickets from the gate."""
-        from gradquorum._native import count_tickets
-
-        return count_tickets(self._key)[1]
-
     def expose(self) -> None:
         """Record that the program may set the gate's step unseen."""
         from gradquorum._native import expose_gate

@@ -66,20 +66,6 @@ class TicketStore(AbstractSessionObserver):
         self._gates: defaultdict[int, Gate] = defaultdict(Gate)
         observe_sessions(self)
 
-    @property
-    def num_held(self) -> int:
-        """The number of stored gradients that have not been taken, and are not known to be dropped."""
-        wait_for_finalizers()
-        with self._lock:
-            return sum(len(gate.held) for gate in self._gates.values())
-
-    @property
-    def num_waiting(self) -> int:
-        """The number of takes that are still waiting for tickets from the gate."""
-        wait_for_finalizers()
-        with self._lock:
-            return sum(len(gate.waiting) for gate in self._gates.values())
-
     # Submitting gradients
 
     def offer(
