@@ -41,13 +41,6 @@ def test_pickled_steps_statistics_and_rows_load():
     assert (rows.ids.tolist(), rows.rows.tolist(), rows.clock) == ([-5, 2**40], [[-1], [-1]], 1)
 
 
-@pytest.mark.frameworks
-def test_pickled_step_of_a_pytorch_pool_finds_its_moved_class():
-    pytest.importorskip("torch")
-    step = pickle.loads(b"cgradquorum.torch.pool.chief\nBackwardStep\n(I3\nF0.5\n(lI2\ntR.")
-    assert (step.number, step.loss, step.outputs, step.num_batches) == (3, 0.5, [], 2)
-
-
 def check_handle(text, group):
     with pickle.loads(text) as handle:
         handle.apply({"emb": ([-5], [[2.0]])})

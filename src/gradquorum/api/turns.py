@@ -1,6 +1,6 @@
 """Tracks a worker's current *turn*, the period in which the worker computes one gradient.
 
-A worker of `SyncReplicas` has a turn from its `begin` to its apply. `torch/weights/dense.py` fetches a model's dense
+A worker of `SyncReplicas` has a turn from its `begin` to its apply. A PyTorch replica fetches its dense
 parameters once per turn, and reuses them until `turn.token` changes.
 """
 

@@ -13,11 +13,11 @@ from torch import nn
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.copying import copying
-from gradquorum.torch.modules import Usage, check_model, survey
 from gradquorum.torch.nn.frozen_table import FrozenTable
 from gradquorum.torch.nn.fuse import HOOK_KEY
 from gradquorum.torch.nn.keyed import AbstractKeyedEmbedding
 from gradquorum.torch.sharding.weight import ShardedTable
+from gradquorum.torch.survey import Usage, check_model, survey
 from gradquorum.torch.weights.base import MemberWeight
 from gradquorum.torch.weights.keyed.weight import KeyedWeight, is_keyed
 from gradquorum.torch.weights.placeholders.remote import AbstractPoolTable

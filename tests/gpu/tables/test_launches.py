@@ -8,6 +8,7 @@ from torch import nn
 
 import gradquorum.torch as gqt
 from gradquorum.torch.kernels.gpu import GPU_KERNELS
+from gradquorum.torch.weights.gradients import TableGradient
 from tests.gpu.support import host_waits
 from tests.gpu.tables.training import batch, new_model, report, train, values
 
@@ -24,6 +25,42 @@ def test_three_lookups_sort_and_wait_as_often_as_one(device):
         losses[1].backward()
         torch.testing.assert_close(model[0].weight.grad, plain[0].weight.grad)
     assert counts[1] == counts[2]
+
+
+def gradients_of_lookups(device, paddings):
+    """Return the gradients of a sparsified and a plain table, whose inputs are then overwritten."""
+    gradients = []
+    for model in gqt.sparsify(new_model(device)), new_model(device):
+        weight = model[0].weight
+        ids = [torch.tensor([3, 0, 9, number], device=device) for number in range(len(paddings))]
+        incoming = weight.new_ones(4, weight.shape[1])
+        rows = [nn.functional.embedding(one, weight, padding) for one, padding in zip(ids, paddings, strict=True)]
+        gradients += torch.autograd.grad(rows, weight, [incoming] * len(rows))
+        for one in *ids, incoming:
+            one.zero_()
+    return gradients
+
+
+@pytest.mark.parametrize("paddings", [[None] * 3, [3, None, 9, 9]])
+def test_lookups_add_up_and_share_no_memory_with_the_program(device, paddings):
+    assert torch.equal(*gradients_of_lookups(device, paddings))
+
+
+def test_only_lookup_is_merged_without_a_copy(device):
+    with mock.patch.object(TableGradient, "unmerged", side_effect=AssertionError):
+        assert torch.equal(*gradients_of_lookups(device, [None]))
+
+
+def test_many_lookups_do_not_pile_up_unmerged(device):
+    with mock.patch.object(GPU_KERNELS, "merge_rows", wraps=GPU_KERNELS.merge_rows) as merge:
+        assert torch.equal(*gradients_of_lookups(device, [None] * 12))
+    assert max(len(call.args[0]) for call in merge.call_args_list) == 8 * 4
+
+
+def test_unmerged_gradient_survives_an_assignment_of_itself(device):
+    grad, expected = gradients_of_lookups(device, [None] * 2)
+    grad.data = grad
+    assert torch.equal(grad, expected)
 
 
 @pytest.mark.cuda

@@ -271,6 +271,15 @@ def test_frozen_table_is_named_after_its_model_is_gone(optim):
     assert gqt.explain().reason == "0.weight is frozen"
 
 
+def test_program_without_a_frozen_table_pays_for_no_search(monkeypatch):
+    monkeypatch.setattr("gradquorum.torch.automatic.switch.live_instances", None)
+    gqt.enable(quiet=True)
+    _unused = nn.Embedding(ROWS, 64, device="meta").requires_grad_(False)
+    layer = nn.Linear(1, 1)
+    train(lambda ids: layer(ids.float().unsqueeze(-1)), torch.optim.Adam(layer.parameters()))
+    assert "no embedding table" in gqt.explain().reason
+
+
 def test_report_names_a_table_that_sparsify_has_skipped():
     model = gqt.sparsify(make().bfloat16())
     train(model, gqt.optim.AdamW(model.parameters()))

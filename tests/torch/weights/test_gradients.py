@@ -1,14 +1,11 @@
-"""What a sparsified table's gradient costs: its sorts, the calls that clip it, and its memory after an overflow."""
-
-from unittest import mock
+"""A sparsified table's gradient: its bits, the calls that clip it, and its memory after an overflow."""
 
 import pytest
 
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
-nn, functional = torch.nn, torch.nn.functional
-from gradquorum.torch.kernels.cpu import CPU_KERNELS  # noqa: E402
-from gradquorum.torch.weights.gradients import TableGradient, has_rows  # noqa: E402
+nn = torch.nn
+from gradquorum.torch.weights.gradients import has_rows  # noqa: E402
 
 ROWS, DIM = 100, 4
 IDS = torch.tensor([[3, 0, 3, 9], [9, 1, 0, 3], [5, 5, 7, 3]])
@@ -25,47 +22,22 @@ def ranking_loss(table, ids=IDS):
     return (table(ids[0]) * (table(ids[1]) - table(ids[2]))).sum()
 
 
-def sorts():
-    return mock.patch.object(CPU_KERNELS, "merge_rows", wraps=CPU_KERNELS.merge_rows)
-
-
 @pytest.mark.parametrize("padding_idx", [None, 3])
-@pytest.mark.parametrize("is_compiled", [False, True])
-def test_three_lookups_sort_once(padding_idx, is_compiled):
-    table, plain = tables(padding_idx=padding_idx)
-    loss_of = torch.compile(ranking_loss, fullgraph=True, backend="aot_eager") if is_compiled else ranking_loss
-    ranking_loss(plain).backward()
-    for _ in range(2):
-        table.zero_grad()
-        with sorts() as merge:
-            loss_of(table).backward()
-            assert has_rows(table.weight.grad) and torch.equal(table.weight.grad, plain.weight.grad)
-        assert merge.call_count == 1
-
-
-def test_only_lookup_of_each_pass_is_merged_without_a_copy():
-    table, _ = tables()
-    ranking_loss(table).backward()
-    with mock.patch.object(TableGradient, "unmerged", side_effect=AssertionError):
-        for ids in IDS:
-            table(ids).sum().backward()
-
-
-def test_lookups_with_different_padding_add_up():
-    pair = tables()
+def test_three_lookups_give_pytorchs_bits(padding_idx):
+    """A table is plain in its first step under `enable`, so a bitwise resume needs this."""
+    ids, pair = torch.randint(10, (3, 200), generator=torch.Generator().manual_seed(0)), tables(padding_idx=padding_idx)
     for table in pair:
-        sum(functional.embedding(IDS, table.weight, padding).sum() for padding in (3, None, 9, 9)).backward()
-    assert torch.equal(pair[0].weight.grad, pair[1].weight.grad)
+        (ranking_loss(table, ids) / 7).backward()
+    assert has_rows(pair[0].weight.grad) and torch.equal(pair[0].weight.grad, pair[1].weight.grad)
 
 
-def test_unmerged_gradient_shares_no_memory_with_the_program():
-    results = []
-    for table in tables():
-        ids, incoming = IDS.clone(), torch.ones(4, DIM)
-        (grad,) = torch.autograd.grad([table(one) for one in ids], table.weight, [incoming] * 3)
-        ids.zero_(), incoming.zero_()
-        results.append(grad)
-    assert torch.equal(*results)
+def test_clipping_invalidates_a_graph_that_has_saved_another_gradient():
+    (table, _), bias = tables(), nn.Parameter(torch.ones(3))
+    (ranking_loss(table) + bias.sum()).backward()
+    penalty = (bias * bias.grad).sum()
+    nn.utils.clip_grad_norm_([table.weight, bias], 0.5)
+    with pytest.raises(RuntimeError, match="modified by an inplace operation"):
+        penalty.backward()
 
 
 @pytest.mark.parametrize(

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Collection, Container
 
-import numpy as np
+import xxhash
 
 from gradquorum.core.engine import hash_references
-from gradquorum.core.engine.checksums import checksum
 from gradquorum.pool.generators import is_own_generator
 from gradquorum.pool.mirror.anatomy import SCALARS, Anatomy, Kind, attributes_of, items_in, without_scalars
 from gradquorum.pool.variables import holds
@@ -17,8 +17,6 @@ _MANY_ITEMS = 1 << 15
 _MANY_ARRAYS = 64
 """After this many arrays, the tiny ones are read together."""
 _TINY_BYTES = 1 << 14
-_JOINED_ARRAYS = 4096
-"""Tiny arrays are copied into one buffer, this many at a time, and get one checksum."""
 
 
 class Items:
@@ -62,11 +60,9 @@ class _TinyArrays:
         """Return a value that differs after a write to any of the arrays, or None if there are none."""
         if not self._arrays:
             return None
-        total = 0
-        for start in range(0, len(self._contents), _JOINED_ARRAYS):
-            joined = b"".join(self._contents[start : start + _JOINED_ARRAYS])
-            total = checksum(np.frombuffer(joined, np.uint8), total)
-        return total, self._anatomy.addresses_of(self._arrays)
+        digest = xxhash.xxh3_64()
+        deque(map(digest.update, self._contents), maxlen=0)
+        return digest.intdigest(), self._anatomy.addresses_of(self._arrays)
 
 
 class Snapshot:

@@ -10,9 +10,9 @@ from torch.nn import parallel
 from gradquorum.torch import _compat
 from gradquorum.torch.automatic.adoption import AdoptedTables
 from gradquorum.torch.ddp.wrapping import DistributedDataParallel, Wrapping
-from gradquorum.torch.modules import survey
 from gradquorum.torch.patches import Function
 from gradquorum.torch.report import TableLog, ledger
+from gradquorum.torch.survey import survey
 
 
 def call(

@@ -16,9 +16,9 @@ from torch.optim import Optimizer
 from gradquorum.core.system.heap import live_instances
 from gradquorum.torch import _compat
 from gradquorum.torch.kernels.sizes import is_small_on_gpu
-from gradquorum.torch.modules import EMBEDDINGS
 from gradquorum.torch.nn.sparsify import is_small
 from gradquorum.torch.steps.arrays import is_layer_on_gpu
+from gradquorum.torch.survey import EMBEDDINGS
 
 _TALL = 8
 """A matrix with at least this ratio of rows to columns is shaped like a table."""

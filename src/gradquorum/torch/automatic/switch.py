@@ -15,6 +15,7 @@ from contextlib import AbstractContextManager, ExitStack
 from typing import TYPE_CHECKING, Any
 
 import torch
+from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.adagrad import Adagrad
@@ -59,6 +60,8 @@ class _Switch:
         self._loading = new_rlock()
         self._awaits_compiler = False
         self._num_steps = 0
+        self._embeddings = weakref.WeakValueDictionary[int, torch.nn.Module]()
+        """The embeddings that were built while enabled, by `id`."""
 
     def set(self, defers: bool | None) -> None:
         """Enable with the given `defer` argument, or disable if it is None."""
@@ -76,6 +79,7 @@ class _Switch:
         # `to_dlpack` and `swap_tensors` need wrappers to handle sparsified tables. Install the wrappers now, before the
         # program stores references to the originals. Until a table is sparsified, the wrappers just call the originals.
         self._patches.rebind(TO_DLPACK, SWAP_TENSORS)
+        self._patches.enter_context(register_module_parameter_registration_hook(self._note_embedding))
         watch_cuda_graphs(self._patches)
         self._watch_compiler()
         # A table is a plain parameter before its first step and after an evaluation, which is when programs save it.
@@ -92,6 +96,10 @@ class _Switch:
         for name, ours in methods.items():
             if name in vars(DistributedDataParallel):
                 self._patches.wrap(DistributedDataParallel, name, functools.partial(self._call_ddp, ours))
+
+    def _note_embedding(self, module: torch.nn.Module, *_: object) -> None:
+        if isinstance(module, (torch.nn.Embedding, torch.nn.EmbeddingBag)):
+            self._embeddings[id(module)] = module
 
     def _watch_compiler(self, _module: object = None) -> None:
         """Patch Dynamo before its first graph. Importing it now would cost every program a second or more."""
@@ -146,7 +154,7 @@ class _Switch:
         ledger.note_step()
         self._num_steps += 1
         if self._num_steps == 2 and not ledger.counts:  # The first step has met no table.
-            _report_frozen_table()
+            _report_frozen_table(list(self._embeddings.values()))
         if type(optimizer).__hash__ is None or "param_groups" not in vars(optimizer):
             return None
         matrices = self._matrices.get(optimizer) or self._matrices.setdefault(optimizer, Matrices())
@@ -167,16 +175,15 @@ class _Switch:
         return self._takeover
 
 
-def _report_frozen_table() -> None:
+def _report_frozen_table(embeddings: list[torch.nn.Module]) -> None:
     """Name the largest frozen table in the report. No optimizer need hold it, and at exit its model may be gone."""
-    modules = live_instances(torch.nn.Module)
-    embeddings = [one for one in modules if isinstance(one, (torch.nn.Embedding, torch.nn.EmbeddingBag))]
     members = [one for module in embeddings for _, one in _compat.own_members(module)]
-    weights = [one for one in members if isinstance(one, torch.Tensor) and not torch.nn.parameter.is_lazy(one)]
+    weights = [one for one in members if isinstance(one, torch.Tensor) and not one.is_meta]
     if frozen := [one for one in weights if not one.requires_grad and one.numel() >= LARGE]:
         from gradquorum.torch.automatic.finding import owners_in, path_of
 
-        ledger.why_no_table = f"{path_of(max(frozen, key=torch.numel), owners_in(modules))} is frozen"
+        path = path_of(max(frozen, key=torch.numel), owners_in(live_instances(torch.nn.Module)))
+        ledger.why_no_table = f"{path} is frozen"
 
 
 def _model_of(ddp: torch.nn.Module, /, module: object = None, *_: object, **__: object) -> torch.nn.Module | None:

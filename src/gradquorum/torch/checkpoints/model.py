@@ -13,9 +13,9 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.checkpoints import custom
 from gradquorum.torch.checkpoints.trees import ModelDecoder, OwnRows
-from gradquorum.torch.modules import Usage
 from gradquorum.torch.nn.keyed import AbstractKeyedEmbedding
 from gradquorum.torch.sharding.shard import FixedShard
+from gradquorum.torch.survey import Usage
 from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.sparsified.watched import flushed_memory
 from gradquorum.torch.weights.sparsified.weight import SparsifiedWeight

@@ -18,10 +18,10 @@ from gradquorum.tables import checkpoint
 from gradquorum.tables.optimizers import SGD, RowOptimizer
 from gradquorum.tables.settings import TableSpec
 from gradquorum.tables.table import Columns, Part, TableLayout
-from gradquorum.torch.modules import Usage
 from gradquorum.torch.sharding.shard import FixedShard, per_row_entries
 from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.steps.kinds import columns_of, group_of, num_updates_of, state_of, state_rule
+from gradquorum.torch.survey import Usage
 from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.keyed.weight import KeyedWeight
 from gradquorum.torch.weights.sparsified.moments import flush_moments

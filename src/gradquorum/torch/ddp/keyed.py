@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.ddp.tables import Table
-from gradquorum.torch.modules import survey
+from gradquorum.torch.survey import survey
 from gradquorum.torch.weights.keyed.weight import KeyedWeight
 
 

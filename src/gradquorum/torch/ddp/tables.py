@@ -11,8 +11,8 @@ from torch import Tensor, nn
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.kernels.cpu import CPU_KERNELS
-from gradquorum.torch.modules import Usage, survey
 from gradquorum.torch.nn.sparsify import is_small
+from gradquorum.torch.survey import Usage, survey
 from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, gradient_dtype
 from gradquorum.torch.weights.gradients import KeyedGradient, RowGradient, TableGradient, has_rows
 from gradquorum.torch.weights.keyed.weight import KeyedWeight

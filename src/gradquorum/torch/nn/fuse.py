@@ -17,7 +17,7 @@ from torch.autograd import forward_ad
 from gradquorum.core.engine import engine_name, get_engine
 from gradquorum.torch import _compat
 from gradquorum.torch.bags import Bags, sum_bags
-from gradquorum.torch.modules import check_model
+from gradquorum.torch.survey import check_model
 from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, take_saved
 
 M = TypeVar("M", bound=torch.nn.Module)

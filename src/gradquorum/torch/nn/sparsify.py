@@ -13,8 +13,8 @@ from gradquorum.core.inputs.arguments import check_count
 from gradquorum.torch.kernels.devices import is_on_gpu
 from gradquorum.torch.kernels.gpu_limits import why_no_gpu_kernels
 from gradquorum.torch.kernels.sizes import is_small_on_gpu
-from gradquorum.torch.modules import survey
 from gradquorum.torch.report import ledger
+from gradquorum.torch.survey import survey
 from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.optimizer_check import watch_optimizers
 from gradquorum.torch.weights.sparsified.alignment import try_align

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_count
 from gradquorum.torch import _compat
-from gradquorum.torch.nn.embeddings import check_mode
+from gradquorum.torch.nn.base import check_mode
 from gradquorum.torch.nn.stacked_ids import Layout, join_bags
 from gradquorum.torch.tensors import address_of
 from gradquorum.torch.weights.placeholders.remote import AbstractRemoteTable

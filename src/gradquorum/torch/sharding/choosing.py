@@ -10,9 +10,9 @@ from torch import nn
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
-from gradquorum.torch.modules import Usage, survey
 from gradquorum.torch.nn.sparsify import is_small
 from gradquorum.torch.sharding.group import GROUPS
+from gradquorum.torch.survey import Usage, survey
 from gradquorum.torch.tensors import SUPPORTED_DTYPES, gradient_dtype
 from gradquorum.torch.weights.keyed.weight import KeyedWeight
 from gradquorum.torch.weights.sparsified.weight import SparsifiedWeight

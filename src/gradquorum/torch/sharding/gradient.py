@@ -126,13 +126,7 @@ class ShardedTableGradient(AbstractRowGradient):
             "gq.torch.optim"
         )
 
-    @property
-    def data(self) -> Tensor:
-        """The gradient, detached from the graph."""
-        return self.detach()
-
-    @data.setter
-    def data(self, data: Tensor) -> None:
+    def _assign_data(self, data: Tensor) -> None:
         if type(data) is not ShardedTableGradient or data.shard is not self.shard or data.dtype is not self.dtype:
             self._reject("an assignment to .data")
         self.parts = data.parts

@@ -16,13 +16,13 @@ from gradquorum.core.engine.checksums import checksum
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.system.signals import HeldSignals
 from gradquorum.torch import _compat
-from gradquorum.torch.modules import Usage
 from gradquorum.torch.sharding.channel import Channel
 from gradquorum.torch.sharding.gradient import ShardedTableGradient
 from gradquorum.torch.sharding.group import ShardGroup
 from gradquorum.torch.sharding.optimizers import set_shard_state, shard_state
 from gradquorum.torch.sharding.shard import AbstractShard, FixedShard, KeyedShard, per_row_entries
 from gradquorum.torch.sharding.weight import ShardedTable
+from gradquorum.torch.survey import Usage
 from gradquorum.torch.weights.base import memory_of
 from gradquorum.torch.weights.keyed.copies import Copies
 from gradquorum.torch.weights.keyed.weight import KeyedWeight, checksum_of

@@ -34,6 +34,9 @@ from gradquorum.torch.weights.row_operations import (
 USE_OURS = "update a keyed table with SGD, Adagrad, RowWiseAdagrad or SparseAdam from gradquorum.torch.optim"
 """The advice in errors about updating a keyed table."""
 
+_MOST_UNMERGED = 8
+"""More lookups than this are merged at once, so that their gradients do not pile up in memory."""
+
 _lock = new_rlock()
 """Held while a `TableGradient` becomes dense, and while its rows change.
 
@@ -157,13 +160,7 @@ class KeyedGradient(RowGradient):
         """Return the `p`-norm of all elements."""
         return torch.linalg.vector_norm(self, 2.0 if p == "fro" else float(p))
 
-    @property
-    def data(self) -> Tensor:
-        """The gradient, detached from the graph."""
-        return self.detach()
-
-    @data.setter
-    def data(self, data: Tensor) -> None:
+    def _assign_data(self, data: Tensor) -> None:
         if type(data) is not KeyedGradient or data.fill:
             raise InvalidArgumentError(
                 f"an assignment to .data: expected the gradient of a keyed table, got {type(data).__name__}; change "
@@ -239,19 +236,12 @@ class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
                 content.dense = content.dense.contiguous()
             return content.dense.detach()
 
-    @property
-    def data(self) -> Tensor:
-        """The gradient, detached from the graph."""
-        return self.detach()
-
-    @data.setter
-    def data(self, data: Tensor) -> None:
-        self._unmerged = None
+    def _assign_data(self, data: Tensor) -> None:
         if has_rows(data) and (data.shape, data.dtype, data.device) == (self.shape, self.dtype, self.device):
-            self.content = data.content
+            self.content, self._unmerged = data.content, None
             return
         dense = data.dense() if type(data) is TableGradient else data.detach()
-        self.content = self.around(dense).content
+        self.content, self._unmerged = self.around(dense).content, None
         self.expose_memory()
 
     def __setitem__(self, index: Any, value: Any) -> None:
@@ -283,7 +273,8 @@ class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
         first, second = self._unmerged, getattr(other, "_unmerged", None)
         if first is None or second is None or first.padding != second.padding:
             return None
-        if (self.shape, self.dtype, self.device) != (other.shape, other.dtype, other.device):
+        is_alike = (self.shape, self.dtype, self.device) == (other.shape, other.dtype, other.device)
+        if not is_alike or len(first.ids) + len(second.ids) > _MOST_UNMERGED:
             return None
         return self.unmerged(first.ids + second.ids, first.rows + second.rows, self.shape, first.padding)
 

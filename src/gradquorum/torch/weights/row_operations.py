@@ -71,6 +71,18 @@ class AbstractRowGradient(Tensor):
 
     __torch_function__ = _compat.no_torch_function
 
+    @property
+    def data(self) -> Tensor:
+        """The gradient, detached from the graph."""
+        return self.detach()
+
+    @data.setter
+    def data(self, data: Tensor) -> None:
+        self._assign_data(data)
+
+    def _assign_data(self, data: Tensor) -> None:
+        raise NotImplementedError
+
     def _terms(self) -> Terms:
         raise NotImplementedError
 
@@ -98,9 +110,7 @@ class AbstractRowGradient(Tensor):
         cls, operator: Any, types: Sequence[type], args: Sequence[Any] = (), kwargs: Any = None
     ) -> Any:
         if operator is _DETACH and torch.is_inference_mode_enabled() == args[0].is_inference() and not args[0].fill:
-            return cls._like(
-                args[0], None, args[0].dtype
-            )  # This is a fast path, as autograd detaches each new `.grad`.
+            return cls._like(args[0], None, args[0].dtype)  # This is a fast path: autograd detaches each new `.grad`.
         name, kwargs = name_of(operator), kwargs or {}
         if name in _ONE_BY_ONE and not kwargs and not any(isinstance(one, list) for one in args[1:]):
             return _for_each(operator, *args)
@@ -183,7 +193,10 @@ def _for_each(
     results = {id(one): _ONE_BY_ONE[name](one, *others) for one in tensors if type(one) is not Tensor}
     if plain and (of_plain := operator(plain, *others)):
         results.update(zip(map(id, plain), of_plain, strict=True))
-    return None if name.endswith("_") else [results[id(one)] for one in tensors]
+    if not name.endswith("_"):
+        return [results[id(one)] for one in tensors]
+    torch.autograd.graph.increment_version(tensors)  # Dispatch runs below autograd, which must learn of the writes.
+    return None
 
 
 def second_derivative_error() -> InvalidArgumentError:

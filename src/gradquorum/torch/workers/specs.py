@@ -6,7 +6,7 @@ import torch
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.specs import DenseSpec, Reduction, SparseSpec
-from gradquorum.torch.modules import survey
+from gradquorum.torch.survey import survey
 from gradquorum.torch.tensors import check_parameters, form_of
 from gradquorum.torch.weights.keyed.weight import is_keyed
 

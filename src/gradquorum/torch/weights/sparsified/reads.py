@@ -23,13 +23,6 @@ _FIRST_ALLOWANCE = LOOKUP_COST << 16
 """The cost of reads that we attribute to one training step, until we have measured a step. See `ReadCounter`."""
 
 
-class Siblings:
-    """Counts the lookups of a table that autograd records before the next backward pass."""
-
-    count = 0
-    is_complete = False
-
-
 class ReadCounter:
     """Sums the overhead of the reads since a table's last update. It uses no clock, so runs are deterministic.
 
@@ -40,13 +33,13 @@ class ReadCounter:
     Attributes:
         trainer: the thread that last updated the table, or that created it.
         has_one_reader: whether only the `trainer` thread has read the table.
-        siblings: the lookups of the latest forward pass.
+        num_lookups: the lookups that autograd has recorded since the last backward pass.
     """
 
     def __init__(self) -> None:
         self.trainer = threading.get_ident()
         self.has_one_reader = True
-        self.siblings = Siblings()
+        self.num_lookups = 0
         self._cost = 0
         self._recorded_cost = 0
         self._allowance = 0
@@ -67,13 +60,6 @@ class ReadCounter:
         """Count a read that autograd records, and return whether it is within the allowance."""
         self._recorded_cost += cost
         return self._recorded_cost <= (self._allowance or _FIRST_ALLOWANCE)
-
-    def add_sibling(self) -> Siblings:
-        """Count a lookup that autograd records."""
-        if self.siblings.is_complete:
-            self.siblings = Siblings()
-        self.siblings.count += 1
-        return self.siblings
 
     def add(self, cost: int, *, table_size: int) -> bool:
         """Count any other read. Once those have cost as much as a pass over the table, start over and return True."""

@@ -29,9 +29,6 @@ from gradquorum.torch.tensors import as_sparse, not_compiled, take_saved
 from gradquorum.torch.weights.gradients import TableGradient
 from gradquorum.torch.weights.placeholders.lookups import as_bags, check_bounds, has_one_id_per_bag, pool_rows
 
-_MOST_COPIED = 1 << 16
-"""On the CPU, copying a lookup's gradient with more elements than this costs more than the sorts that it would save."""
-
 
 def _lookup_of(weight: Any, ids: object, *, is_index: bool = False) -> Lookup | None:
     """Return a lookup with a copy of the ids, or None if it is unsupported.
@@ -327,7 +324,8 @@ class Lookup:
         padding = None if self.padding_idx is None else self.padding_idx % shape[0]
         # Autograd forgets that a sparse gradient is coalesced. On a GPU, the step could not find that out cheaply.
         merges = is_plain and not self.is_merged and not (self.is_sparse and self.kernels.is_gpu)
-        if merges and not (is_only_lookup or self.is_sparse) and (self.kernels.is_gpu or rows.numel() <= _MOST_COPIED):
+        # One sort for all lookups saves a GPU's waits. The CPU sums each lookup first, which gives PyTorch's bits.
+        if merges and self.kernels.is_gpu and not is_only_lookup:
             # The caller may reuse the memory of both tensors before the merge.
             return TableGradient.unmerged([ids.ravel().clone()], [rows.clone()], shape, padding)
         if merges:
@@ -353,18 +351,19 @@ class _Rows(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, weight: Any, lookup: Lookup) -> Tensor:
-        ctx.saved = lookup, weight.shape, weight.deferred.reads.add_sibling()
+        ctx.saved = lookup, weight.shape, weight.deferred.reads
+        weight.deferred.reads.num_lookups += 1
         ctx.set_materialize_grads(False)
         return lookup.read(weight)
 
     @staticmethod
     @not_compiled
     def backward(ctx: Any, grad: Tensor | None) -> tuple[Tensor | None, None]:
-        lookup, shape, siblings = take_saved(ctx)
-        siblings.is_complete = True
+        lookup, shape, reads = take_saved(ctx)
+        num_lookups, reads.num_lookups = reads.num_lookups, 0
         if grad is None:  # The loss does not use these rows. Zeros would make an optimizer update the table.
             return None, None
-        return lookup.gradient(grad, shape, is_only_lookup=siblings.count == 1), None
+        return lookup.gradient(grad, shape, is_only_lookup=num_lookups == 1), None
 
 
 _record_rows: Callable[[Tensor, Lookup], Tensor] = super(torch.autograd.Function, _Rows).apply

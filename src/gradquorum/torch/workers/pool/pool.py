@@ -15,7 +15,7 @@ from gradquorum.core.system.support import require_processes
 from gradquorum.pool.fallback import Fallback
 from gradquorum.pool.loop import AbstractPool, Chief, Steps
 from gradquorum.targets.ray.options import Target
-from gradquorum.torch.modules import check_model
+from gradquorum.torch.survey import check_model
 from gradquorum.torch.weights.sparsified.weight import SparsifiedWeight
 from gradquorum.torch.workers.pool.advice import Advisor
 from gradquorum.torch.workers.pool.chief import Backward, BackwardStep, parts_of

@@ -11,8 +11,8 @@ import torch
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.copying import copying
-from gradquorum.torch.modules import EMBEDDINGS
 from gradquorum.torch.nn.fuse import HOOK_KEY
+from gradquorum.torch.survey import EMBEDDINGS
 from gradquorum.torch.weights.base import MemberWeight
 from gradquorum.torch.workers.replicas.embeddings import Embedding, EmbeddingBag
 from gradquorum.torch.workers.replicas.table import TableWeight

@@ -8,7 +8,7 @@ import torch
 
 from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.torch.nn.embeddings import AbstractEmbedding, check_mode
+from gradquorum.torch.nn.base import AbstractEmbedding, check_mode
 from gradquorum.torch.tensors import not_compiled
 from gradquorum.torch.weights.placeholders.lookups import embed, embed_bags
 from gradquorum.torch.workers.replicas.table import TableWeight

@@ -20,8 +20,8 @@ from gradquorum.core.inputs.specs import DenseSpec, Reduction
 from gradquorum.tables.initializers import Initializer
 from gradquorum.tables.optimizers import RowOptimizer, Statistic
 from gradquorum.tables.settings import InitWithRows, Keying
-from gradquorum.torch.modules import EMBEDDINGS, check_model, survey
 from gradquorum.torch.nn.keyed import AbstractKeyedEmbedding, note_load
+from gradquorum.torch.survey import EMBEDDINGS, check_model, survey
 from gradquorum.torch.tensors import DTYPES, check_parameters
 from gradquorum.torch.weights.keyed.weight import KeyedWeight, is_keyed
 from gradquorum.torch.workers.replicas.buffers import as_member, buffer_specs, initial_buffers, load_buffers

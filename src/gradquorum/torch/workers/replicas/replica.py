@@ -17,9 +17,9 @@ from gradquorum.api.parameters import Parameters
 from gradquorum.core.engine import get_engine
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch._compat import unguarded
-from gradquorum.torch.modules import EMBEDDINGS, check_model
-from gradquorum.torch.nn.embeddings import AbstractEmbedding
+from gradquorum.torch.nn.base import AbstractEmbedding
 from gradquorum.torch.sharding.weight import fetching, groups_in
+from gradquorum.torch.survey import EMBEDDINGS, check_model
 from gradquorum.torch.weights.base import MemberWeight
 from gradquorum.torch.weights.keyed.weight import KeyedWeight
 from gradquorum.torch.weights.placeholders.table import Fetched

@@ -31,8 +31,8 @@ from gradquorum.tables.optimizers import SGD, RowOptimizer
 from gradquorum.tables.settings import Keying
 from gradquorum.tables.table import Part, TableLayout
 from gradquorum.torch import _compat
-from gradquorum.torch.modules import Usage, survey
 from gradquorum.torch.steps.kinds import columns_of, group_of, num_updates_of, state_of
+from gradquorum.torch.survey import Usage, survey
 from gradquorum.torch.tensors import DTYPES
 from gradquorum.torch.weights.keyed.copies import Copies
 from gradquorum.torch.weights.keyed.module_table import ModuleTable
