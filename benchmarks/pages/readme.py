@@ -58,6 +58,14 @@ def _by_baseline(source: Source, row: str) -> list[Source]:
     return [source._replace(row=row, column=f"vs. {baseline}") for baseline in ("unmodified", TUNED)]
 
 
+LAGGING = (
+    "equal",
+    "the batches differ in length",
+    "a tenth of the tries take 5 times as long",
+    "one is 3 times slower",
+    "one is 10 times slower",
+)
+"""The rows of the README's epochs, from no gain to the largest."""
 ACCUMULATOR: Rows = [
     (
         "one thread averages 8 gradients",
@@ -95,14 +103,14 @@ ACCUMULATOR: Rows = [
         _by_size(Source("session_steps", "1 x {}, `SyncReplicasOptimizer`", "ours vs. .*")),
     ),
 ]
-"""The README's first table. Each source is one column, and must match one figure."""
+"""The README's table of the accumulator. Each source is one column, and must match one figure."""
 OPTIMIZERS: Rows = [
     ("PyTorch", "without an L2 penalty", _by_baseline(_PYTORCH_RUNS, "(?!.*DeepFM).*")),
     ("PyTorch", "with an L2 penalty on all rows", _by_baseline(_PYTORCH_RUNS, ".*DeepFM")),
     ("Keras", "without an L2 penalty", _by_baseline(_KERAS_RUNS, "(?!.*L2).*")),
     ("Keras", "with an L2 penalty on all rows", _by_baseline(_KERAS_RUNS, ".*L2.*")),
 ]
-"""The README's second table. Each source is one column. Both DeepFMs decay all rows by default."""
+"""The README's table of the optimizers. Each source is one column. Both DeepFMs decay all rows by default."""
 OVERVIEW: Rows = [
     ("the accumulator alone", "the best of four others", [Source("shapes", column="best other / ours")]),
     (
@@ -193,6 +201,13 @@ class Speedups(NamedTuple):
         if (best, worst) == ("win", "lose"):
             return "mixed"
         return " or ".join(dict.fromkeys([best, worst]))
+
+
+def epochs(auto: Sequence[Figure]) -> str:
+    """Return the README's table of lagging workers, given the figures of the quorum "auto"."""
+    medians = {(one.case, one.what): _rounded(one.median) + TIMES for one in auto}
+    rows = [[row, *(medians[row, f"{count} on a server"] for count in (4, 16))] for row in LAGGING]
+    return table(["workers", "4 processes", "16 processes"], rows)
 
 
 def describe(figures: Figures) -> str:

@@ -14,7 +14,7 @@ from benchmarks.harness import variants
 from benchmarks.harness.report import Figure, Options, Report, figures_tables, table
 from benchmarks.harness.variants import OURS, TUNED, UNMODIFIED
 from benchmarks.trainers import environment
-from benchmarks.trainers.programs import NUM_ROWS, PROGRAMS
+from benchmarks.trainers.programs import ENCODERS, EVERY_PROGRAM, NUM_ROWS, NUM_TOKENS, PROGRAMS
 
 TITLE = "Larger tables"
 VARIANTS = (UNMODIFIED, TUNED, OURS)
@@ -43,7 +43,7 @@ def compare(library: str, num_rows: int, num_steps: int, num_runs: int) -> dict[
     repetitions = [first]
     for count in range(1, num_runs):
         repetitions.append(train(library, num_rows, num_steps, variants.rotated((TUNED, OURS), count)))
-    program = PROGRAMS[library]
+    program = EVERY_PROGRAM[library]
     training = {
         "name": f"{library} {first[UNMODIFIED]['version']}, {program.model}",
         "num_rows": num_rows,
@@ -67,9 +67,9 @@ def values(training: dict[str, Any], variant: str, key: str) -> list[Any]:
     return [run[key] for run in training[variant]]
 
 
-def speedups(training: dict[str, Any], baseline: str) -> list[float]:
+def speedups(training: dict[str, Any], baseline: str, key: str = "seconds") -> list[float]:
     """Return our speedup in each repetition."""
-    return np.divide(values(training, baseline, "seconds"), values(training, OURS, "seconds")).tolist()
+    return np.divide(values(training, baseline, key), values(training, OURS, key)).tolist()
 
 
 def figures_of(trainings: list[dict[str, Any]]) -> list[Figure]:
@@ -84,6 +84,14 @@ def figures_of(trainings: list[dict[str, Any]]) -> list[Figure]:
         mean = statistics.geometric_mean(figure.median for figure in column)
         figures += [*column, Figure(what, mean, case="geometric mean", corner=corner)]
     return figures
+
+
+def step_figures_of(training: dict[str, Any]) -> list[Figure]:
+    """Return the time of an encoder's median step, and our speedups."""
+    columns = {"ours, ms": [1e3 * seconds for seconds in values(training, OURS, "step_seconds")]}
+    columns |= {f"step vs. {one}": speedups(training, one, "step_seconds") for one in (UNMODIFIED, TUNED)}
+    label = f"{training['name']}, {training['num_rows']:,} x {training['width']}"
+    return [Figure.of(what, samples, label, "text encoders") for what, samples in columns.items()]
 
 
 def difference(results: ArrayLike, expected: list[float]) -> float:
@@ -136,17 +144,24 @@ def _show_progress(training: dict[str, Any]) -> None:
 def compare_libraries(libraries: Sequence[str], num_runs: int, divisor: int = 1) -> Report:
     """Compare the variants. The numbers of rows and steps are divided by `divisor`."""
     environment.prepare()
-    trainings = []
+    trainings = {}
     for library in libraries:
-        trainings.append(compare(library, NUM_ROWS // divisor, PROGRAMS[library].num_steps // divisor, num_runs))
-        _show_progress(trainings[-1])
-    figures = figures_of(trainings)
-    return Report(TITLE, [figures_tables(figures), details(trainings)], figures, {"trainings": trainings})
+        num_rows = NUM_TOKENS if library in ENCODERS else NUM_ROWS
+        num_steps = max(EVERY_PROGRAM[library].num_steps // divisor, 4)
+        trainings[library] = compare(library, num_rows // divisor, num_steps, num_runs)
+        _show_progress(trainings[library])
+    whole = [trainings[library] for library in libraries if library in PROGRAMS]
+    figures = figures_of(whole) if whole else []
+    figures += [
+        figure for library in libraries if library in ENCODERS for figure in step_figures_of(trainings[library])
+    ]
+    everything = list(trainings.values())
+    return Report(TITLE, [figures_tables(figures), details(everything)], figures, {"trainings": everything})
 
 
 def run(options: Options) -> Report:
     if importlib.util.find_spec("torch") is None:  # A run without RIVALS=1 must not download the libraries.
         return Report(TITLE, ["skipped: torch is not installed\n"])
     if options.quick:
-        return compare_libraries(list(PROGRAMS), num_runs=1, divisor=10)
-    return compare_libraries(list(PROGRAMS), NUM_RUNS)
+        return compare_libraries(list(EVERY_PROGRAM), num_runs=1, divisor=10)
+    return compare_libraries(list(EVERY_PROGRAM), NUM_RUNS)

@@ -6,6 +6,7 @@ after each epoch, writes checkpoints into the current directory, and returns som
 
 from __future__ import annotations
 
+import functools
 import os
 import sys
 from collections.abc import Callable
@@ -115,25 +116,45 @@ def skorch_classifier(size: Size) -> Training:
     return lambda: list(net.fit(pairs, labels).history[-1, ("train_loss", "valid_loss")])
 
 
-def static_sentences(size: Size) -> Training:
-    """Prepare a static sentence embedding model. The default optimizer is already a fused AdamW."""
+def static_sentences(size: Size, *, saves: bool = True) -> Training:
+    """Prepare a static sentence embedding model."""
+    from sentence_transformers.sentence_transformer import modules
+
+    embedding = modules.StaticEmbedding(tokenizer(size), embedding_dim=size.width)
+    return _train_sentences([embedding], size, learning_rate=0.05, saves=saves)
+
+
+def minilm_sentences(size: Size) -> Training:
+    """Prepare a transformer of multilingual MiniLM's shape, with random weights."""
+    from sentence_transformers.sentence_transformer import modules
+    from transformers import BertConfig, BertModel, PreTrainedTokenizerFast
+
+    config = BertConfig(vocab_size=size.num_rows, hidden_size=size.width, intermediate_size=4 * size.width)
+    BertModel(config).save_pretrained("minilm")
+    PreTrainedTokenizerFast(tokenizer_object=tokenizer(size), pad_token="[PAD]").save_pretrained("minilm")
+    layers = [modules.Transformer("minilm"), modules.Pooling(size.width)]
+    return _train_sentences(layers, size, learning_rate=2e-5, saves=False)
+
+
+def _train_sentences(layers: list[object], size: Size, *, learning_rate: float, saves: bool) -> Training:
+    """Prepare to match queries with texts. The default optimizer is already a fused AdamW."""
     import sentence_transformers as st
     from datasets import Dataset
-    from sentence_transformers.sentence_transformer import losses, modules
+    from sentence_transformers.sentence_transformer import losses
 
     documents, queries = texts(size)
     data = Dataset.from_dict({"query": queries, "document": documents})
-    model = st.SentenceTransformer(modules=[modules.StaticEmbedding(tokenizer(size), embedding_dim=size.width)])
+    model = st.SentenceTransformer(modules=layers)
     trainer = st.SentenceTransformerTrainer(
         model,
         st.SentenceTransformerTrainingArguments(
             "checkpoints",
             num_train_epochs=NUM_EPOCHS,
-            learning_rate=0.05,
+            learning_rate=learning_rate,
             per_device_train_batch_size=size.batch_size,
             per_device_eval_batch_size=size.batch_size,
             eval_strategy="epoch",
-            save_strategy="epoch",
+            save_strategy="epoch" if saves else "no",
             report_to=[],
         ),
         train_dataset=data.take(size.num_training),
@@ -204,6 +225,8 @@ class Program(NamedTuple):
     """The number of steps, limited by the benchmark's total running time."""
     amplifies_rounding: bool = False
     """Whether the results must also be compared in float64."""
+    library: str | None = None
+    """The name of the library's package, if the program has another name."""
 
 
 NUM_ROWS = 820_000
@@ -216,3 +239,14 @@ PROGRAMS = {
     "deepctr-torch": Program("DeepFM", deepctr_deepfm, 4, 256, 80),
 }
 """The programs, by the name of the library's package."""
+
+NUM_TOKENS = 250_002
+"""The vocabulary of XLM-R, which most multilingual encoders share."""
+ENCODERS = {
+    "static-encoder": Program(
+        "static", functools.partial(static_sentences, saves=False), 256, 32, 40, library="sentence-transformers"
+    ),
+    "minilm": Program("MiniLM", minilm_sentences, 384, 16, 20, library="sentence-transformers"),
+}
+"""Text encoders with real sizes. Their steps are too slow for whole epochs, so we compare the time of a step."""
+EVERY_PROGRAM = PROGRAMS | ENCODERS

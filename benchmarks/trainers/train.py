@@ -19,12 +19,12 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from benchmarks.harness import tuning
 from benchmarks.harness.turns import serve
 from benchmarks.trainers.data import Size
-from benchmarks.trainers.programs import PROGRAMS
+from benchmarks.trainers.programs import EVERY_PROGRAM
 
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.trainers.train", description=__doc__)
-    parser.add_argument("library", choices=PROGRAMS)
+    parser.add_argument("library", choices=EVERY_PROGRAM)
     parser.add_argument("num_rows", type=int)
     parser.add_argument("num_steps", type=int)
     parser.add_argument("--tuned", action="store_true", help="use fused=True, and flush subnormal numbers")
@@ -71,7 +71,7 @@ def prepare() -> Callable[[], dict[str, Any]]:
     step_starts = set_up(0, arguments.tuned)
     if arguments.float64:
         torch.set_default_dtype(torch.float64)
-    program = PROGRAMS[arguments.library]
+    program = EVERY_PROGRAM[arguments.library]
     train = program.prepare(Size(arguments.num_rows, program.width, program.batch_size, arguments.num_steps))
 
     def measure() -> dict[str, Any]:
@@ -82,9 +82,10 @@ def prepare() -> Callable[[], dict[str, Any]]:
             "cpu_seconds": time.process_time() - cpu_start,
             "peak_bytes": peak_bytes(),
             "num_steps": len(step_starts),
+            "step_seconds": float(np.median(np.diff(step_starts))),
             "sparse_share": sparse_share(),
             "results": [float(one) for one in results],
-            "version": importlib.metadata.version(arguments.library),
+            "version": importlib.metadata.version(program.library or arguments.library),
         }
 
     return measure

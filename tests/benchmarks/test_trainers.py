@@ -36,6 +36,19 @@ def test_speedup_is_the_median_of_the_repetitions():
     assert medians == {"unmodified, s": 12, "speedup vs. unmodified": 4, "speedup vs. tuned": 2}
 
 
+def test_encoders_are_compared_by_their_steps_and_stay_out_of_the_mean(monkeypatch):
+    def train(library, num_rows, num_steps, order):
+        run = {"seconds": 1, "version": "1", "results": [1], "num_steps": 4, "sparse_share": 1, "peak_bytes": 0}
+        return {one: run | {"report": "", "step_seconds": 0.01 if one == OURS else 0.05} for one in order}
+
+    monkeypatch.setattr(bench_trainers, "train", train)
+    monkeypatch.setattr(bench_trainers.environment, "prepare", lambda: None)
+    figures = bench_trainers.compare_libraries(["skorch", "minilm"], num_runs=1).figures
+    medians = {figure.what: figure.median for figure in figures if figure.corner == "text encoders"}
+    assert medians == pytest.approx({"ours, ms": 10, "step vs. unmodified": 5, "step vs. tuned": 5})
+    assert {figure.median for figure in figures if figure.case == "geometric mean"} == {1}
+
+
 @pytest.mark.parametrize(("error", "verdict"), [(1e-14, "yes"), (1e-7, "NO")])
 def test_torch_rechub_is_also_compared_in_float64(monkeypatch, error, verdict):
     def train(library, num_rows, num_steps, order, *flags):
