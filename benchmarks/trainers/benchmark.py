@@ -45,7 +45,7 @@ def compare(library: str, num_rows: int, num_steps: int, num_runs: int) -> dict[
         repetitions.append(train(library, num_rows, num_steps, variants.rotated((TUNED, OURS), count)))
     program = EVERY_PROGRAM[library]
     training = {
-        "name": f"{library} {first[UNMODIFIED]['version']}, {program.model}",
+        "name": f"{program.library or library} {first[UNMODIFIED]['version']}, {program.model}",
         "num_rows": num_rows,
         "width": program.width,
         "batch_size": program.batch_size,
