@@ -232,7 +232,11 @@ class AdamW(RowOptimizer, frozen=True):
     and its moments, whereas PyTorch would keep moving and decaying it. The bias correction counts the table's updates,
     as in `SparseAdam`. That class differs in its default `weight_decay`, and in how `eps` applies to a table.
 
-    The attributes have the same meaning as in `SparseAdam`.
+    Attributes:
+        lr: the learning rate: a constant, or a function of the global step.
+        betas: the decay rates of the first and second moments, each in [0, 1).
+        eps: a term added to the denominator for numerical stability.
+        weight_decay: each touched row is first multiplied by ``1 - lr * weight_decay``.
 
     Source:
         The PyTorch equivalent is `torch.optim.AdamW`, without `amsgrad`. See Loshchilov and Hutter, "Decoupled Weight
