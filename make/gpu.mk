@@ -22,4 +22,5 @@ bench-gpu: check-gpu
 # With this prefix, tests/gpu runs in the interpreter, even if the machine has a GPU.
 INTERPRETED := env CUDA_VISIBLE_DEVICES= OMP_WAIT_POLICY=passive
 # $(1): the markers. `make test` runs no case of this folder, so .ci/run needs its quick cases too.
-test_interpreted = $(call run_tests,$(ALL)/bin/python,--tier ci --require-all $(GPU_TESTS) -m "$(1)",$(INTERPRETED))
+# An empty GPU_TESTS leaves them out.
+test_interpreted = $(if $(GPU_TESTS),$(call run_tests,$(ALL)/bin/python,--tier ci --require-all $(GPU_TESTS) -m "$(1)",$(INTERPRETED)))

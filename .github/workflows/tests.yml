@@ -19,10 +19,8 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        runner: [ubuntu-24.04]
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
         targets: [lint test-optimizers sanitize-cpp, test-workers]
-        include:
-          - { runner: ubuntu-24.04-arm, targets: test sanitize-cpp }
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     steps:
@@ -40,7 +38,7 @@ jobs:
           pipx run uv pip install --python .venv-all --torch-backend cpu --group torch
       - name: Allow the network namespace in which TensorFlow's tests run
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
-      - run: make --keep-going ${{ matrix.targets }}
+      - run: make --keep-going ${{ matrix.targets }} GPU_TESTS= # PyTorch's CPU build has no Triton.
 
   others:
     strategy:

@@ -1,6 +1,7 @@
 """What is special about an accumulator on a GPU. `contract` has what it shares with one on the host."""
 
 import asyncio
+import contextlib
 import gc
 import pickle
 import sys
@@ -455,7 +456,7 @@ def test_ctrl_c_at_any_call_loses_no_gradient(acc, ids, rows, monkeypatch):
         lambda: taken.append(acc.take_grad(1, timeout=0)),
     ):
         entry = 0
-        with AtomicOperators():
+        with contextlib.nullcontext() if gpu.is_simulated else AtomicOperators():
             while cut_off(call, entry):
                 entry += stride
         assert entry > 30

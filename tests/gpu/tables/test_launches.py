@@ -27,6 +27,22 @@ def test_three_lookups_sort_and_wait_as_often_as_one(device):
     assert counts[1] == counts[2]
 
 
+@pytest.mark.parametrize("padding_idx", [None, 0])
+def test_three_compiled_lookups_sort_once(device, padding_idx):
+    def loss_of(table, ids):
+        return (table(ids[0]) * (table(ids[1]) - table(ids[2]))).sum()
+
+    table = gqt.sparsify(new_model(device, padding_idx=padding_idx))[0]
+    plain = new_model(device, padding_idx=padding_idx)[0]
+    ids = torch.tensor([[3, 0, 3, 9], [9, 1, 0, 3], [5, 5, 7, 3]], device=device)
+    loss = torch.compile(loss_of, fullgraph=True, backend="aot_eager")(table, ids)
+    with mock.patch.object(GPU_KERNELS, "merge_rows", wraps=GPU_KERNELS.merge_rows) as merge:
+        loss.backward()
+    loss_of(plain, ids).backward()
+    assert merge.call_count == 1
+    torch.testing.assert_close(table.weight.grad, plain.weight.grad)
+
+
 def gradients_of_lookups(device, paddings):
     """Return the gradients of a sparsified and a plain table, whose inputs are then overwritten."""
     gradients = []

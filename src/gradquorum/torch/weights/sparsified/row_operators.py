@@ -23,7 +23,7 @@ from gradquorum.torch.weights.sparsified.row_lookups import Lookup
 from gradquorum.torch.weights.sparsified.watched import Watched
 
 _Options = tuple[int | None, bool, int]
-"""A lookup's `padding_idx`, whether its gradient is sparse, and its number."""
+"""A lookup's `padding_idx`, whether its gradient is sparse, and its number, which is 0 only for a lone lookup."""
 
 
 class _Gradients(list[Tensor]):
